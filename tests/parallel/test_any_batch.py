@@ -75,6 +75,7 @@ def test_chosen_microbatches_hold_only_for_programs_that_keep_their_results(caps
     assert "independent_examples" not in warning
 
 
+@pytest.mark.ci_cases("loss-{'mesh': {'stage': 2, 'data': 2}}-10")
 @pytest.mark.parametrize(
     ("function", "options", "rows"),
     [
@@ -121,6 +122,7 @@ def test_an_elastic_launch_hears_of_a_mesh_that_does_not_divide_the_usual_batch(
         shard()
 
 
+@pytest.mark.slow_cases("{}")
 @pytest.mark.parametrize("options", [{}, {"microbatches": 2}], ids=str)
 def test_a_batch_has_two_sets_of_examples_and_a_number(options):
     def both(weights, batch):

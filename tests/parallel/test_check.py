@@ -74,6 +74,7 @@ PLANTED = [
 ]
 
 
+@pytest.mark.slow_cases("5% too large-adamw-zeros")
 @pytest.mark.parametrize(("fault", "optimizer", "start"), PLANTED)
 def test_a_planted_fault_is_found(fault, optimizer, start):
     optimizer = OPTIMIZERS[optimizer]

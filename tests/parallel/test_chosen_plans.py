@@ -423,6 +423,7 @@ def test_an_unknown_device_is_named_as_assumed():
 # Remat by layer -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("False")
 @pytest.mark.parametrize("is_stacked", [False, True])
 def test_two_policies_keep_the_gradients_and_lie_between_their_costs(is_stacked):
     def scanned(weights, x):

@@ -73,6 +73,7 @@ def compiled_bytes(monkeypatch):
     return sizes
 
 
+@pytest.mark.ci_cases("in_nnx")
 @pytest.mark.parametrize("create", [by_slices, by_a_chain, in_linen, in_nnx])
 def test_the_arrays_are_those_of_one_program(create):
     found = on_four_devices(create, 6)
@@ -89,6 +90,7 @@ def test_the_arrays_are_those_of_one_program(create):
     assert len(buffers) == len(leaves)  # a step may donate them all
 
 
+@pytest.mark.slow_cases("by_a_chain")
 @pytest.mark.parametrize("create", [by_a_chain, in_linen])
 def test_xla_gets_no_more_for_more_layers(create, compiled_bytes):
     def size(layers):

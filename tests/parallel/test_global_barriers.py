@@ -20,7 +20,7 @@ def loss(weights, x):
     return (x**2).mean()
 
 
-@pytest.mark.slow_cases("cpu-tensor-True")
+@pytest.mark.slow_cases("cpu-tensor-True", "tpu-tensor-False")
 @pytest.mark.parametrize(
     ("platform", "axis", "skips"),
     [("cpu", "tensor", True), ("tpu", "tensor", False), ("tpu", "data", True)],

@@ -30,7 +30,7 @@ WITH_OUTER = DILOCO.replace(outer_optimizer=optax.adam)
 OF_OUTER = {"algorithm.outer_optimizer.learning_rate": 0.1}
 
 
-@pytest.mark.slow_cases("experiment1-change1")
+@pytest.mark.slow_cases("experiment1-change1", "experiment2-change2")
 @pytest.mark.parametrize(
     ("experiment", "change"), [(BASE, OTHER), (DILOCO, OTHER | OUTER), (WITH_OUTER, OF_OUTER)]
 )

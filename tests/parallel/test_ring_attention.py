@@ -105,6 +105,7 @@ def test_computing_rows_in_blocks_changes_nothing(monkeypatch: pytest.MonkeyPatc
     assert_is_attention(results, arrays, FLOAT32)
 
 
+@pytest.mark.exhaustive
 def test_bfloat16_is_summed_in_float32() -> None:
     """The inputs are exact. Weights and results of up to 4 have errors of 2^-7."""
     arrays = inputs(dtype=jnp.bfloat16)

@@ -94,10 +94,7 @@ def fresh_warnings():
     forget_printed()
 
 
-@pytest.mark.ci_cases(
-    "list-{'fsdp': 2, 'tensor': 2, 'stage': 2}-{'schedule': 'zb-h1'}",
-    "names-{'data': 2, 'fsdp': 2}-{'zero': 1, 'microbatches': 2}",
-)
+@pytest.mark.ci_cases("names-{'data': 2, 'fsdp': 2}-{'zero': 1, 'microbatches': 2}")
 @pytest.mark.parametrize(
     ("form", "mesh", "options"),
     [
@@ -128,6 +125,7 @@ def test_dropout_and_a_masked_mean_have_the_numbers_of_one_device(form, mesh, op
         assert_close(sharded(placed, TOKENS, KEY), expected[0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("form", "mesh", "options"),
     [
@@ -156,6 +154,7 @@ def test_context_can_shard_the_weights_as_fsdp_does(form, mesh, options):
             assert (axes in weight.sharding.spec) == (options.get("zero") != 1)
 
 
+@pytest.mark.exhaustive
 def test_a_loop_with_its_own_optimizer_keeps_its_tree_and_its_shardings():
     optimizer, (parameters, _) = optax.adam(0.01), on_one_device("list")
 
@@ -295,6 +294,8 @@ FORMULAS = {
     "scaled examples-{'data': 2}-2",
     "product of means-{'data': 2}-2",
     "noise-{'data': 2}-2",
+    "counts-{'data': 2}-2",
+    "scaled examples-{'stage': 2}-2",
 )
 @pytest.mark.parametrize(
     ("name", "mesh", "microbatches"),
@@ -465,6 +466,7 @@ def test_frozen_blocks_run_on_stages_behind_stop_gradient():
     assert_close(found, jax.value_and_grad(loss)(model, X))
 
 
+@pytest.mark.slow_cases("2")
 @pytest.mark.parametrize("microbatches", [1, 2])
 def test_bfloat16_reaches_every_matmul_and_keeps_the_gradient_near(microbatches):
     options = {"mesh": {}, "dtype": jnp.bfloat16, "remat": True, "microbatches": microbatches}

@@ -121,6 +121,7 @@ def exhaustive(*values):
     return pytest.param(*values, marks=pytest.mark.exhaustive)
 
 
+@pytest.mark.slow_cases("reference-{'mesh': {'stage': 2}}")
 @pytest.mark.parametrize(
     ("name", "options"),
     [

@@ -42,6 +42,7 @@ def explicit(blocks, x):
     return jnp.mean(jax.sharding.reshard(x, jax.P("fsdp")) ** 2)
 
 
+@pytest.mark.ci_cases("zero")
 @pytest.mark.parametrize(
     "options",
     [
@@ -181,6 +182,7 @@ def attention(weights, tokens):
     return -jnp.take_along_axis(logits, tokens[:, 1:, None], -1).mean()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "mesh",
     [

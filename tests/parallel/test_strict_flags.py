@@ -164,6 +164,7 @@ CASES = {
 }
 
 
+@pytest.mark.ci_cases("chosen", "owners", "float8", "convolutions", "pixels")
 @pytest.mark.parametrize("name", CASES)
 def test_the_flags_change_no_program(name):
     """Equal programs make the results of other tests hold under the flags. The user's own `jit`
@@ -183,7 +184,7 @@ def test_the_flags_change_no_program(name):
 ROUNDED = "float8", "rounded attention", "attention in bfloat16"
 
 
-@pytest.mark.ci_cases("tables", "experts")
+@pytest.mark.ci_cases("tables")
 @pytest.mark.parametrize("name", [name for name in CASES if name not in ROUNDED])
 def test_float64_keeps_its_digits(name):
     case = CASES[name]
@@ -196,6 +197,7 @@ def test_float64_keeps_its_digits(name):
     jax.tree.map(close, found, expected)
 
 
+@pytest.mark.slow_cases("experts", "local experts")
 @pytest.mark.parametrize("name", ["attention", "context", "tables", "experts", "local experts"])
 def test_a_model_in_float32_keeps_its_kernels_and_its_dtypes_with_x64(name):
     case = CASES[name]
@@ -227,6 +229,7 @@ def test_the_flags_still_hold_for_the_code_of_the_user(entry, place):
         step.lower(*arguments)
 
 
+@pytest.mark.slow_cases("enable_x64")
 @pytest.mark.parametrize("flags", [strict, jax.enable_x64])
 def test_a_loop_is_checked_saved_and_resumed(flags, tmp_path):
     """The scale is a weak float, which a plan and a check take for a float32."""
@@ -258,6 +261,7 @@ def test_a_loop_is_checked_saved_and_resumed(flags, tmp_path):
     jax.tree.map(partial(np.testing.assert_allclose, atol=1e-5), state[0], expected[0])
 
 
+@pytest.mark.exhaustive
 def test_a_run_of_our_transformer_takes_a_step(config, tmp_path):
     with strict():
         assert (

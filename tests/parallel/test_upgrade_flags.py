@@ -75,6 +75,7 @@ def loss(apply, weights, x):
     return (x**2).mean()
 
 
+@pytest.mark.slow_cases("stage")
 @pytest.mark.parametrize(
     ("apply", "options"),
     [

@@ -203,6 +203,7 @@ def assert_close(found, expected):
     np.testing.assert_allclose(found.astype(complex), expected.astype(complex), 0, tolerance)
 
 
+@pytest.mark.slow_cases("random_gamma", "random_poisson")
 @pytest.mark.quick_cases("random_bits", "reshape")
 @pytest.mark.parametrize("name", CALLS)
 def test_parts_of_each_factor_give_the_whole_result(name):

@@ -74,6 +74,7 @@ def test_a_fault_after_the_agreement_names_the_switches():
         has_fault(trial_of(cudnn_attention._attend_in_trial))
 
 
+@pytest.mark.exhaustive
 def test_our_transformer_tries_splash_attention_on_a_tpu(monkeypatch, capsys):
     config = research.TransformerConfig(
         width=64, heads=4, key_value_heads=2, window=32, dtype="bfloat16"

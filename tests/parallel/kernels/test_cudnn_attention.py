@@ -65,6 +65,7 @@ def test_masked_keys_never_end_in_the_middle_of_a_tile(attend):
         assert keys_in_cudnn(attend, *with_mask(190)) == [190]
 
 
+@pytest.mark.slow_cases("False")
 @pytest.mark.parametrize("is_causal", [False, True])
 def test_added_keys_change_no_result(is_causal, monkeypatch):
     """XLA's attention stands for cuDNN's. Without `is_causal`, the first query sees no key."""

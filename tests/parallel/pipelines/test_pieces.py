@@ -92,7 +92,7 @@ def assert_close(actual, expected):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-5), actual, expected)
 
 
-@pytest.mark.slow_cases("translation-mesh1-options1")
+@pytest.mark.slow_cases("translation-mesh1-options1", "forces-mesh2-options2")
 @pytest.mark.parametrize(
     ("loss", "mesh", "options"),
     [
@@ -126,6 +126,7 @@ def test_an_unchecked_step_tells_its_factor_and_is_right(capsys):
     assert "every piece, 2 times its share" in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 def test_stages_divide_the_flops_and_the_stored_weights():
     weights = [normal(a, b) for a, b in pairwise([16, 32, 8, 32, 8, 64, 4, 64])]
     x = normal(16, 16)

@@ -152,6 +152,18 @@ IN_BLOCKS |= {
 }
 
 
+@pytest.mark.ci_cases(
+    "bias",
+    "table of ALiBi",
+    "added bias",
+    "weak mask",
+    "scale by head",
+    "over queries",
+    "shift with a floor",
+    "one constant shift",
+    "precision",
+    "factor of heads",
+)
 @pytest.mark.parametrize("name", IN_BLOCKS)
 def test_any_operation_on_the_scores_runs_in_blocks(name, monkeypatch):
     monkeypatch.setattr(attention, "BLOCK", 5 if name != "prime length" else 6)
@@ -254,6 +266,7 @@ def test_blocks_that_skip_hidden_keys_have_the_plain_results(name, four_spans):
     assert "runs in blocks, causal" in notes[0].text
 
 
+@pytest.mark.slow_cases("transformers-mesh0")
 @pytest.mark.parametrize(
     ("name", "mesh"),
     [("transformers", {"data": 2, "tensor": 4}), ("window", {"data": 2, "context": 4})],
@@ -323,6 +336,9 @@ def xla_for_cudnn(monkeypatch):
     use_stand_in(monkeypatch)
 
 
+@pytest.mark.slow_cases(
+    "encoder", "tunix", "packed", "two selections", "learned bias", "odd length with a mask"
+)
 @pytest.mark.parametrize("name", IN_CUDNN)
 def test_the_operands_of_cudnn_give_the_plain_values_and_gradients(name, xla_for_cudnn):
     assert_same_results(IN_CUDNN[name][0], notes := [], inputs())
@@ -444,6 +460,7 @@ def test_a_tpu_lowers_splash_attention_for_a_plain_model():
     assert text.count("@tpu_custom_call") == 3  # the output, and the gradients in two kernels
 
 
+@pytest.mark.exhaustive
 def test_splash_attention_has_the_plain_results_in_the_interpreter(monkeypatch):
     monkeypatch.setattr(attention, "platform", lambda: "tpu")
     monkeypatch.setattr(

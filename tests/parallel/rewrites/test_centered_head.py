@@ -30,6 +30,7 @@ def loss(weights, batch):
     return optax.softmax_cross_entropy_with_integer_labels(z, batch[1]).mean(), z
 
 
+@pytest.mark.slow_cases("False")
 @pytest.mark.parametrize("in_chunks", [False, True])
 def test_shard_centers_a_large_head(in_chunks, monkeypatch):
     def scalar(weights, batch):

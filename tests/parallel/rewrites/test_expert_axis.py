@@ -69,7 +69,7 @@ def sharded_and_arguments(form, mesh, **options):
     return research.shard(partial(loss, form), layers, x, mesh=mesh, **options), layers, x
 
 
-@pytest.mark.ci_cases("one-hot-{'expert': 4}", "dense-{'expert': 2, 'data': 2}")
+@pytest.mark.ci_cases("dense-{'expert': 2, 'data': 2}")
 @pytest.mark.parametrize(
     ("form", "mesh"),
     [

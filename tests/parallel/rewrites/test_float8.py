@@ -137,6 +137,7 @@ def test_our_transformer_rounds_the_factors_of_its_layers():
         traced(replace(OURS, dtype="float32"))
 
 
+@pytest.mark.exhaustive
 def test_fsdp_gathers_8_bits_of_our_transformer():
     config = replace(OURS, layers=2, remat="full")
     losses = []

@@ -31,6 +31,7 @@ def assert_close(found, expected):
         np.testing.assert_allclose(array, right, 1e-4, 1e-5)  # sums of float32 in another order
 
 
+@pytest.mark.slow_cases("{'mesh': {'data': 2}}")
 @pytest.mark.parametrize(
     "options",
     [

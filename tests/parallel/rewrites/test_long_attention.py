@@ -181,7 +181,14 @@ def divide_into(head_groups, monkeypatch):
     monkeypatch.setattr(attention_division, "_seconds", lambda _, d: d.head_groups != head_groups)
 
 
-@pytest.mark.slow_cases("blocks-cap-4x2", "cuDNN-latent-no context")
+@pytest.mark.slow_cases(
+    "blocks-cap-4x2",
+    "cuDNN-latent-no context",
+    "blocks-other keys-2x2 with tensor",
+    "blocks-packed sinks-4x2",
+    "cuDNN-padding in a window-2x4",
+    "cuDNN-packed sinks-2x4",
+)
 @pytest.mark.parametrize(
     ("library", "name", "groups"),
     [case if case in IN_CI else pytest.param(*case, marks=pytest.mark.exhaustive) for case in ALL],
@@ -250,6 +257,7 @@ def test_a_form_that_fails_its_trial_gives_way_to_a_simpler_one(trait, words, mo
     assert "runs in cuDNN" in notes[0].text and notes[0].text.endswith(words)
 
 
+@pytest.mark.slow_cases("2")
 @pytest.mark.parametrize("groups", [2, 3, 4])
 def test_all_groups_read_equally_many_chunks_and_all_that_they_see(groups):
     key = jnp.zeros((1, 2 * groups))
@@ -298,6 +306,7 @@ def in_layers(layer, q, k, v, ids):
     return jax.lax.scan(block, q, length=2)[0]
 
 
+@pytest.mark.exhaustive
 def test_a_mask_from_outside_of_the_layers_has_the_plain_results(monkeypatch):
     use_library("cuDNN", monkeypatch)
     layer = Layer(like_t5x)
@@ -305,6 +314,7 @@ def test_a_mask_from_outside_of_the_layers_has_the_plain_results(monkeypatch):
     assert notes[0].text.endswith("with packed documents")
 
 
+@pytest.mark.slow_cases("1")
 @pytest.mark.parametrize("context", [1, 8])
 def test_packed_documents_have_no_array_of_all_pairs_of_tokens(context):
     layer = Layer(same, tokens=1024)
@@ -354,6 +364,7 @@ def test_masks_that_resemble_documents_have_their_plain_results(name, monkeypatc
     assert_same_results(layer, [], layer.inputs())
 
 
+@pytest.mark.exhaustive
 def test_examples_under_vmap_keep_their_gradients(monkeypatch):
     use_library("cuDNN", monkeypatch)
     layer = Layer(same, has_sinks=True)

@@ -93,6 +93,7 @@ CASES = {
 }
 
 
+@pytest.mark.ci_cases("in the backward pass")
 @pytest.mark.parametrize("name", CASES)
 def test_an_offloaded_step_has_the_results_of_plain_jax(name):
     optimizer, weights, options = CASES[name]
@@ -108,6 +109,7 @@ def test_an_offloaded_step_has_the_results_of_plain_jax(name):
     assert memories_of(found[0]) == {"pinned_host" if options["offload"] == "all" else "device"}
 
 
+@pytest.mark.slow_cases("optimizer0-True")
 @pytest.mark.parametrize(("optimizer", "is_fused"), [(ADAMW, True), (CLIPPED, False)])
 def test_the_backward_pass_updates_a_layer_unless_a_norm_needs_all_gradients(optimizer, is_fused):
     step = step_of(optimizer, mesh={"data": 1}, offload="all")
@@ -125,6 +127,7 @@ METHODS = {
 }
 
 
+@pytest.mark.ci_cases("sharded replicas")
 @pytest.mark.parametrize("name", METHODS)
 def test_a_method_has_the_same_results_with_its_optimizers_on_the_host(name):
     algorithm, mesh = METHODS[name]
@@ -150,6 +153,7 @@ def test_a_method_has_the_same_results_with_its_optimizers_on_the_host(name):
     assert memories_of(step.map(lambda same: same, moments).arrays) == {"pinned_host"}
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 def test_diloco_keeps_its_four_further_copies_of_the_weights_off_a_gpu():
     shapes = shapes_of_model(layers=8, width=1024, hidden=4096)
@@ -166,6 +170,7 @@ def test_diloco_keeps_its_four_further_copies_of_the_weights_off_a_gpu():
     assert inspection.memory.total < 3.5 * size
 
 
+@pytest.mark.exhaustive
 def test_init_and_a_resume_keep_a_module_and_its_optimizer_on_the_host(tmp_path):
     def create():
         model = nnx.Sequential(*(nnx.Linear(4, 4, rngs=nnx.Rngs(seed)) for seed in (0, 1)))
@@ -206,6 +211,7 @@ def test_the_step_after_a_checkpoint_can_donate_its_state(tmp_path):
             run.record(state)
 
 
+@pytest.mark.slow_cases("fsdp")
 @pytest.mark.parametrize("mesh", [{"fsdp": 2}, {"data": 2}], ids=["fsdp", "data"])
 def test_a_step_may_move_its_own_state_to_the_host(mesh):
     def moved(tree, space):
@@ -235,6 +241,7 @@ def llama_step(optimizer, layers=32, **options):
     return step, shapes, jax.eval_shape(optimizer.init, shapes), tokens
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 @pytest.mark.parametrize(
     ("gpu", "optimizer", "kept"), [("h100", CLIPPED, "optimizer"), ("l4", ADAMW, "all")]

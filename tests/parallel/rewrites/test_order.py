@@ -29,6 +29,7 @@ def find_sine(graph, equation):
 SETTINGS = order.RewriteSettings(False, False, attention=True, experts=False, max_logits=None)
 
 
+@pytest.mark.slow_cases("False-0.0")
 @pytest.mark.parametrize(("has_kernels", "expected"), [(False, 0.0), (True, 1.0)])
 def test_a_rewrite_applies_unless_kernels_are_off(has_kernels, expected, monkeypatch):
     monkeypatch.setattr(order, "PASSES", (*order.PASSES, order.pattern("a sine", find_sine)))

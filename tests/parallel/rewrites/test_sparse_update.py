@@ -194,6 +194,7 @@ def test_the_new_table_may_be_read_whole():
     assert compare(jax.jit(sparsely(step)), jax.jit(step), optax.identity())
 
 
+@pytest.mark.slow_cases("our adagrad")
 @pytest.mark.parametrize("name", ["adagrad", "our adagrad"])
 def test_adagrad_keeps_any_state_of_an_unread_row(name):
     odd = np.resize(np.float32([np.nan, np.inf, -np.inf, -1, 0, -1e-7]), ROWS * WIDTH)
@@ -204,6 +205,7 @@ def test_adagrad_keeps_any_state_of_an_unread_row(name):
     assert compare(jax.jit(sparsely(step)), jax.jit(step), optimizer)
 
 
+@pytest.mark.ci_cases("fsdp")
 @pytest.mark.parametrize(
     "plan",
     [
@@ -220,6 +222,7 @@ def test_a_sharded_table_is_updated_by_rows(plan):
     assert compare(step, jax.jit(step_of(["index", "take"], optimizer)), optimizer)
 
 
+@pytest.mark.ci_cases("diloco-1")
 @pytest.mark.parametrize(
     ("method", "replicas"), [("diloco", 2), ("diloco", 1), ("fedavg", 2)], ids=str
 )
@@ -259,6 +262,7 @@ class Tagger(nnx.Module):
         return self.head(self.table(tokens))
 
 
+@pytest.mark.ci_cases("{'data': 1}")
 @pytest.mark.parametrize("mesh", [{"data": 1}, {"data": 2}, {"fsdp": 2}], ids=str)
 def test_a_run_updates_only_the_read_rows(mesh):
     learner = learner_of(Built(Tagger), mesh)

@@ -157,6 +157,7 @@ def nnx_step(lib, model, optimizer, metric, x):
     metric.update(values=value)
 
 
+@pytest.mark.slow_cases("{'mesh': {'stage': 2, 'fsdp': 2}}")
 @pytest.mark.quick_cases("{}")
 @pytest.mark.parametrize("options", [{}, STAGES], ids=str)
 def test_nnx_objects_change_in_place_also_after_an_evaluation(options, caplog):
@@ -204,6 +205,7 @@ def test_nnx_variables_outside_of_modules_change_in_place():
     assert_close(results(research), results(nnx))
 
 
+@pytest.mark.exhaustive
 def test_our_transformer_is_sharded_like_any_module(capsys):
     config = research.TransformerConfig(layers=1, width=16, heads=2)
     model = config.build(Specification((4,), outputs=32), nnx.Rngs(0))
@@ -221,6 +223,7 @@ def test_our_transformer_is_sharded_like_any_module(capsys):
     assert not capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("axis", ["expert", "context"])
 def test_our_mixture_of_experts_uses_every_axis_in_a_step(axis, capsys):
     config = research.TransformerConfig(layers=1, width=16, heads=2, experts=4)
@@ -246,6 +249,7 @@ def test_a_filter_of_nnx_selects_the_gradients():
     assert_close(research.jit(partial(gradient, research))(model), gradient(nnx, model))
 
 
+@pytest.mark.exhaustive
 def test_a_large_state_is_created_in_shards():
     step = research.jit(partial(nnx_step, research), mesh={"fsdp": 4})
     model, optimizer = step.init(model_and_optimizer, nnx.metrics.Average(), X)
@@ -295,6 +299,7 @@ def with_frozen_equinox_layer(grad, student, teacher, x):
     return grad(lambda part: (jax.vmap(eqx.combine(part, frozen))(x) ** 2).mean())(trained)
 
 
+@pytest.mark.slow_cases("with_equinox_teacher")
 @pytest.mark.parametrize("function", [with_equinox_teacher, with_frozen_equinox_layer])
 def test_a_loss_reads_arrays_from_an_argument_with_static_leaves(function):
     networks = [eqx.nn.MLP(8, 4, 16, 1, key=key) for key in jax.random.split(KEY)]
@@ -323,6 +328,7 @@ def time_major(lib, weights, key):
     return lib.grad(recurrent)(weights)
 
 
+@pytest.mark.ci_cases("drawn_inside")
 @pytest.mark.quick_cases("drawn_inside")
 @pytest.mark.parametrize("function", [from_a_data_set, drawn_inside, time_major])
 def test_the_examples_are_found_wherever_they_come_from(function, capsys):
@@ -566,6 +572,7 @@ def test_a_recommender_without_a_matmul_is_sharded(capsys):
     assert not capsys.readouterr().err
 
 
+@pytest.mark.slow_cases("meta_learning-JAX differentiates its gradient")
 @pytest.mark.parametrize(
     ("function", "cause"),
     [
@@ -647,6 +654,7 @@ def test_a_step_checks_itself_and_changes_nothing(monkeypatch):
         step.check(*arguments)
 
 
+@pytest.mark.slow_cases("{'mesh': {'stage': 2, 'fsdp': 2}}")
 @pytest.mark.parametrize("options", [{"mesh": {"fsdp": 4}, "remat": True}, STAGES], ids=str)
 def test_a_step_costs_what_it_does_with_shard(options):
     sharded = research.shard(loss, WEIGHTS, X, **options)
@@ -703,6 +711,7 @@ class Normalizing(nnx.Module):
         return self.head(x)
 
 
+@pytest.mark.slow_cases("{'stage': 2}")
 @pytest.mark.parametrize("mesh", [{"data": 2}, {"stage": 2}], ids=str)
 def test_a_step_can_state_that_batch_norm_sees_each_microbatch(mesh, capsys):
     def error(model, x, y):
