@@ -338,6 +338,8 @@ def test_a_training_command_of_the_readme_trains(
     "optimizers",
     "python",
     "weights",
+    "mup",
+    "from_torch",
 )
 @pytest.mark.quick_cases("README")
 @pytest.mark.parametrize("page", PROGRAMS)

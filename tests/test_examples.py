@@ -74,6 +74,7 @@ def tiny_model():
     return str(research.export(research.train(tiny), "base"))
 
 
+@pytest.mark.exhaustive
 def test_grpo_makes_rewarded_answers_more_likely(monkeypatch):
     pytest.importorskip("torch")
     monkeypatch.setattr(grpo, "CONTEXT", 64)  # a token is a byte

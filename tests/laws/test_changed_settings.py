@@ -294,6 +294,7 @@ def test_a_change_does_what_is_declared(name, path, command, runs, tmp_path):
         assert path not in identity_of_run(folder).history
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "command"),
     [

@@ -69,9 +69,6 @@ def test_every_message_is_stated(row: Row, place: str, shared_run: Run) -> None:
     "async-easgd-replica2-fsdp2-tensor2",
     "backup-workers-replica2-fsdp2-tensor2",
     "fedavg-replica4-tensor2",
-    "scaffold-replica4-tensor2",
-    "secure-dp-sgd-replica4-tensor2",
-    "snapshot-ensemble-replica4-tensor2",
 )
 @over_places(ASYNCHRONOUS | FEDERATED | only(ENSEMBLES, "snapshot-ensemble"))
 def test_the_bytes_over_replica_are_stated(row: Row, place: str) -> None:

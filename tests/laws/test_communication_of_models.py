@@ -85,9 +85,7 @@ def assert_as_stated(rows: list[Traffic]) -> None:
             )
 
 
-@pytest.mark.ci_cases(
-    "chunks-stage4-data2", "1f1b-stage2-fsdp4", "shared-head-stage2-fsdp4", "ring-context4-data2"
-)
+@pytest.mark.ci_cases("1f1b-stage2-fsdp4", "shared-head-stage2-fsdp4")
 @pytest.mark.parametrize("name", ROWS)
 def test_the_compiled_step_sends_what_theory_states(name: str) -> None:
     found, step = of_row(name)

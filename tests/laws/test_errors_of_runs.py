@@ -143,6 +143,7 @@ def test_a_run_folder_that_cannot_be_made_is_named(
     assert "cannot create the run folder" in complaint and "--run.directory" in complaint
 
 
+@pytest.mark.exhaustive
 def test_a_checkpoint_of_another_model_names_the_first_difference_and_harms_nothing(
     trained: Path, mistake: Mistake, capfd: Any
 ) -> None:
@@ -239,6 +240,7 @@ def test_a_second_interrupt_ends_at_once(config: Path, tmp_path: Path, research:
     assert "Traceback" not in errors
 
 
+@pytest.mark.exhaustive
 def test_an_interrupt_anywhere_has_status_130(tmp_path: Path, research: Any) -> None:
     """In executed source text, too, after which Python would end itself by SIGINT."""
     interrupted = tmp_path / "interrupted.py"

@@ -126,6 +126,7 @@ def exhaustive(*values):
     return pytest.param(*values, marks=pytest.mark.exhaustive)
 
 
+@pytest.mark.ci_cases("rules")
 @pytest.mark.parametrize(
     ("network", "mesh", "settings"),
     [
@@ -297,6 +298,7 @@ def drawn_step(model, options):
     return entries_on_a_device(nnx.to_pure_dict(placed)), bytes_by_axis(compiled, mesh)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fuzz(seeds=[0])
 def test_a_run_and_a_step_shard_a_random_model_alike(seed):
     case = drawn_case(seed)

@@ -177,7 +177,7 @@ def assert_no_growth_of(program, monkeypatch):
     assert_no_growth(*(cost_of(loss, mesh, **options) for mesh in meshes))
 
 
-@pytest.mark.slow_cases("1")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "number", [1, 5, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (0, 2, 3, 4))]
 )

@@ -191,6 +191,7 @@ def two_views(model, batch, context):
     return errors.sum(), errors.size, {}
 
 
+@pytest.mark.exhaustive
 def test_two_loops_over_stacked_blocks_update_their_statistics_twice():
     model = WithStatistics("Blocks")
     assert_same_steps(STAGED, model=model, objective=two_views, loss_by_microbatch=True)

@@ -86,6 +86,7 @@ def assert_same_results(loss, forms=FORMS, **options):
             compare(actual, expected, err_msg=f"{loss} with padding: {form}")
 
 
+@pytest.mark.slow_cases("1")
 @pytest.mark.fuzz(seeds=[0, 1])
 def test_a_random_loss_with_masks_keeps_its_results(monkeypatch, seed):
     """The lists have room for all tokens, but hold only those that the proof asks for."""
@@ -263,6 +264,7 @@ def test_a_nan_that_only_the_window_has_reaches_no_result(monkeypatch, void):
     assert void == [True]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("forms", exhaustive_after(1, [("right", "full"), ("full", "right")]))
 def test_a_resume_skips_what_its_run_has_skipped(tmp_path, forms):
     def train(folder, steps):

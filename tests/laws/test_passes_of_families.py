@@ -127,6 +127,7 @@ each_family = pytest.mark.parametrize("family", FAMILIES)
 each_entry = pytest.mark.parametrize("lower", [lower_step, lower_run], ids=["step", "run"])
 
 
+@pytest.mark.slow_cases("run-*")
 @each_family
 @each_entry
 def test_a_family_gets_the_kernels_and_offloads_unless_its_row_refuses(lower, family, fired):

@@ -102,7 +102,7 @@ def assert_same(draws, found, expected):
         assert largest_error(result, right) < TOLERANCE, drawn
 
 
-@pytest.mark.slow_cases("1-head")
+@pytest.mark.slow_cases("1-head", "1-attention")
 @pytest.mark.fuzz(seeds=[0, 1])
 @pytest.mark.parametrize("kind", ["attention", "head"])
 def test_kernels_change_no_result(kind, seed, monkeypatch):

@@ -37,6 +37,7 @@ GIVEN = {
 }
 
 
+@pytest.mark.slow_cases("schedule-free clients", "transposed weights of clients")
 @pytest.mark.parametrize("case", [pytest.param(case, id=name) for name, case in GIVEN.items()])
 def test_a_step_has_the_results_of_its_reference(case):
     assert difference(case) is None

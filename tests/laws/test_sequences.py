@@ -29,6 +29,7 @@ def test_a_few_sequences_keep_one_history(seed, world):
     check_sequences(world, seed, count=2)
 
 
+@pytest.mark.exhaustive
 def test_the_steps_of_a_snapshot_keep_their_settings_and_their_line(sequence):
     sequence.train("run", is_list=False, layout="one", steps=1)
     sequence.copy_or_move("a b", is_move=False, follows=False)

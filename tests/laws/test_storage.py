@@ -31,7 +31,7 @@ def trials_of(tmp_path_factory):
         yield trials_of
 
 
-@pytest.mark.ci_cases("0-train", "0-snapshots", "0-bucket", "0-loop")
+@pytest.mark.ci_cases("0-snapshots", "0-loop")
 @pytest.mark.fuzz(seeds=[0])
 @pytest.mark.parametrize("scenario", ON_ONE_HOST)
 def test_a_sample_of_faults_costs_nothing(scenario, seed, trials_of):

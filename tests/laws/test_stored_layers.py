@@ -106,7 +106,7 @@ def kernels(count):
     return [np.asarray(layer.linear.kernel[...]) for layer in module.layers]
 
 
-@pytest.mark.ci_cases("zb-v")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_stage_holds_its_layers_and_sends_no_weights(layout):
     count, settings, owned = LAYOUTS[layout]
