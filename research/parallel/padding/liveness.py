@@ -96,7 +96,8 @@ class _Liveness:
         marks = need.exact
         bounds = self.bounds.computed.get(variable)
         if bounds is not None and need.bounded is not NONE and bounds is not ORDINARY:
-            marks = marks | (need.bounded & _stored((bounds.low > 0) | (bounds.high < 0)))
+            excludes_zero = jnp.logical_or(bounds.low > 0, bounds.high < 0)
+            marks = marks | (need.bounded & _stored(excludes_zero))
         if (id(marks), listing) not in self._kept:  # most equations hand their marks on
             self._kept[id(marks), listing] = marks
             self.tokens = united(self.tokens, listing.in_stream(marks))
