@@ -42,6 +42,7 @@ def elements(text):
     return sum(math.prod(map(int, shape.split("x"))) for shape in shapes)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "mesh", "kind", "kernels"),
     [

@@ -74,6 +74,7 @@ def test_microbatches_change_no_loss(model, loss, settings, capsys):
     assert "microbatch" not in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 def test_a_statement_of_dependence_keeps_the_loss_of_the_whole_batch():
     stated = {"objective": contrastive, "independent_examples": False}
     experiment = experiment_of(EQUAL, mesh=research.MeshConfig(data=1), **stated)
@@ -183,6 +184,7 @@ def mixing_network(rngs, kind):
     return nnx.Sequential(nnx.Embed(256, 8, rngs=rngs), blocks, nnx.Linear(8, 256, rngs=rngs))
 
 
+@pytest.mark.ci_cases("{'data': 2}-BatchNorm", "{'data': 2}-clipped gradient")
 @pytest.mark.parametrize("kind", MIXING)
 @pytest.mark.parametrize("mesh", [{"data": 2}, exhaustive({"data": 1, "stage": 2})], ids=str)
 def test_layers_that_mix_examples_have_the_results_of_one_device(kind, mesh):

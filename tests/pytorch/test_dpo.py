@@ -87,6 +87,7 @@ def losses_in_pytorch(folder, steps, beta):
     return losses
 
 
+@pytest.mark.slow_cases("converted")
 @pytest.mark.parametrize(
     ("config", "mesh"),
     [
@@ -113,6 +114,7 @@ def test_dpo_has_the_losses_of_pytorch(config, mesh, tmp_path):
     command("export", run.path, "--to", tmp_path / "merged")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "algorithm",
     [

@@ -92,6 +92,7 @@ def with_label(label):
     return np.array([*LABELS[:-1], label], np.int32)
 
 
+@pytest.mark.slow_cases("raise")
 @pytest.mark.parametrize("name", CHECKS)
 def test_a_bad_input_is_refused_or_gives_nan(name):
     function, bad_label, message = CHECKS[name]
@@ -108,6 +109,7 @@ def refuses_zeros(h, labels):
     return h
 
 
+@pytest.mark.slow_cases("refuses_zeros")
 @pytest.mark.parametrize("function", [refuses_zeros, smooths])
 def test_a_guard_holds_for_microbatches_on_stages(function):
     module = Loss(function)
@@ -181,6 +183,7 @@ ALGORITHMS = {
 }
 
 
+@pytest.mark.slow_cases("fedavg")
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_step_with_an_algorithm_raises_the_message_and_keeps_its_state(name):
     algorithm, mesh = ALGORITHMS[name]
@@ -238,6 +241,7 @@ def test_an_own_loop_ends_with_the_message_of_a_guard(tmp_path):
     assert "labels must be classes" in Outcome.read(tmp_path).error
 
 
+@pytest.mark.ci_cases("none")
 @pytest.mark.parametrize("reduction", ["mean", "sum", "none"])
 def test_the_ctc_loss_is_that_of_pytorch(reduction):
     def ctc(h, labels):
@@ -300,6 +304,7 @@ EXCLUDING = {
 }
 
 
+@pytest.mark.ci_cases("stepper-member")
 @pytest.mark.parametrize("name", EXCLUDING)
 @pytest.mark.parametrize("entry", ["train", "stepper"])
 def test_a_failed_guard_ends_a_run_that_could_exclude_a_model(name, entry, tmp_path):
@@ -322,6 +327,7 @@ def test_a_failed_guard_ends_a_run_that_could_exclude_a_model(name, entry, tmp_p
     assert not complete_steps(tmp_path / "checkpoints")
 
 
+@pytest.mark.slow_cases("120")
 @pytest.mark.parametrize("repeat_seconds", [120, -1])
 def test_a_run_ends_with_the_message_of_a_guard(tmp_path, monkeypatch, repeat_seconds):
     monkeypatch.setattr(loop, "REPEAT_SECONDS", repeat_seconds)  # -1: too slow to repeat the steps

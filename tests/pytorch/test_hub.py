@@ -169,6 +169,7 @@ def test_adapters_train_on_three_axes_as_on_one_device(tmp_path, losses):
     assert_exports(run, LanguageModel, {"input_ids": TOKENS}, research.load(run).model(TOKENS))
 
 
+@pytest.mark.exhaustive
 def test_a_classifier_of_pairs_exports_its_head(tmp_path):
     publish(tmp_path / "base", ELECTRA, transformers.AutoModel)
     texts = sentences(41)
@@ -187,6 +188,7 @@ def test_a_classifier_of_pairs_exports_its_head(tmp_path):
     assert_exports(run, auto_class, inputs, expected, num_labels=3)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "config",
     [
@@ -212,6 +214,7 @@ def test_a_ported_family_is_converted_for_what_its_port_lacks(config, tmp_path):
     assert_close(logits_of(tuned, **inputs), research.load(run).model(inputs["input_ids"]))
 
 
+@pytest.mark.exhaustive
 def test_a_classifier_of_images_keeps_its_preprocessing_and_its_statistics(tmp_path):
     config = transformers.RegNetConfig(
         embedding_size=8, hidden_sizes=[8], depths=[1], groups_width=8, num_labels=5

@@ -77,6 +77,7 @@ def test_weights_that_only_transformers_would_read_are_refused(tmp_path):
         research.HuggingFace(tmp_path).config()
 
 
+@pytest.mark.slow_cases("converted")
 @pytest.mark.parametrize("config", [LLAMA, NEOX], **PORTED_AND_CONVERTED)
 def test_a_head_that_contradicts_its_tie_is_refused(config, tmp_path, mistake):
     publish(tmp_path / "base", config)
@@ -97,6 +98,7 @@ def test_a_copy_of_the_embedding_is_a_tied_head(tmp_path):
         TransformerWeights(tmp_path).check_tied_head()
 
 
+@pytest.mark.exhaustive
 def test_a_bias_that_the_config_denies_is_refused(tmp_path, mistake):
     publish(tmp_path / "base", NEOX)
     edit(tmp_path / "base/config.json", attention_bias=False)
@@ -104,6 +106,7 @@ def test_a_bias_that_the_config_denies_is_refused(tmp_path, mistake):
     assert "contains a tensor gpt_neox.layers.0.attention.dense.bias" in error
 
 
+@pytest.mark.slow_cases("converted")
 @pytest.mark.parametrize("config", [BERT, ELECTRA], **PORTED_AND_CONVERTED)
 def test_a_matrix_that_a_block_would_lose_is_refused(config, tmp_path, mistake):
     publish(tmp_path / "base", config, transformers.AutoModelForSequenceClassification)
@@ -168,6 +171,7 @@ def test_an_image_gets_the_pixels_of_its_processor(name, settings, tmp_path):
     assert_close((pixels / 255 - found["mean"]) / found["deviation"], expected)
 
 
+@pytest.mark.slow_cases("MobileViT")
 @pytest.mark.parametrize("name", ["DeiT", "PPLCNet", "MobileViT"])
 def test_a_processor_that_does_more_is_refused(name, tmp_path):
     settings = {"image_processor_type": f"{name}ImageProcessor"}
@@ -176,6 +180,7 @@ def test_a_processor_that_does_more_is_refused(name, tmp_path):
         read_preprocessing(tmp_path)
 
 
+@pytest.mark.slow_cases("converted")
 @pytest.mark.parametrize("config", [LLAMA, NEOX], **PORTED_AND_CONVERTED)
 def test_added_tokens_get_the_rows_of_transformers(config, tmp_path):
     module = publish(tmp_path / "base", changed(config, vocab_size=22)).bfloat16()
@@ -216,6 +221,7 @@ def test_an_added_token_can_pad(tmp_path):
     assert (module.config.pad_token_id, len(module.get_input_embeddings().weight)) == (24, 25)
 
 
+@pytest.mark.exhaustive
 def test_an_export_has_the_added_tokens_of_an_older_tokenizer(tmp_path):
     transformers.BertModel(BERT).save_pretrained(tmp_path / "base")
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcdefghijklmnopqrst"]
@@ -227,6 +233,7 @@ def test_an_export_has_the_added_tokens_of_an_older_tokenizer(tmp_path):
     assert encoding.token_type_ids == [0, 0, 0, 1, 1]
 
 
+@pytest.mark.exhaustive
 def test_a_model_that_reads_its_last_position_is_padded_on_the_left(tmp_path):
     config = transformers.XLNetConfig(vocab_size=32, d_model=16, n_layer=1, n_head=2, d_inner=16)
     publish(tmp_path / "base", changed(config, initializer_range=0.2), transformers.AutoModel)
@@ -235,6 +242,7 @@ def test_a_model_that_reads_its_last_position_is_padded_on_the_left(tmp_path):
     assert_close(scores(research.export(run, tmp_path / "export")), expected)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("config", [BERT, ELECTRA], **PORTED_AND_CONVERTED)
 def test_a_regressor_predicts_in_the_units_of_its_target(config, tmp_path, monkeypatch):
     publish(tmp_path / "base", changed(config, vocab_size=22), transformers.AutoModel)
@@ -286,6 +294,7 @@ def test_a_vit_of_another_size_runs_in_a_pipeline(tmp_path):
 # Any family ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("task", ["tokens", "texts"])
 def test_a_drawn_family_is_exported_or_refused_at_the_start(task, tmp_path):
     drawn = (family for each, family in families() if each == task)

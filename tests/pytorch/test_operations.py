@@ -147,6 +147,7 @@ def samples_of(info, count):
     return [samples[number] for number in chosen]
 
 
+@pytest.mark.ci_cases("div.trunc_rounding", "index_put", "slice_scatter", "topk", "F.avg_pool2d")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     "name",

@@ -172,6 +172,7 @@ assert sizes == [8] * 4, sizes  # twice a quarter for each of this host's device
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_each_host_reads_only_its_part_of_a_file(tmp_path):
     save_file({"weight": torch.arange(32.0).reshape(4, 8)}, tmp_path / "model.safetensors")
@@ -240,6 +241,7 @@ def test_tensor_parallelism_splits_the_layers_below_dora():
     assert split["base_model.model.model.layers.0.mlp.down_proj.base_layer.weight"] == 1
 
 
+@pytest.mark.exhaustive
 def test_masks_and_experts_arrive_in_the_forms_of_the_rewrites():
     pytest.importorskip("jax_plugins.xla_cuda13", reason="make setup EXTRA=gpu-compiler")
     sizes = SIZES | {"hidden_size": 256, "vocab_size": 2**17, "num_key_value_heads": 2}

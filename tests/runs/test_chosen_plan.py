@@ -174,6 +174,7 @@ def with_options(model, options):
     return override(MODELS[model](), f"--mesh.data 1 {options}".split(), "research train")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("model", MODELS)
 def test_a_run_gives_each_policy_its_layers(use_devices, model):
     def flops(remat):

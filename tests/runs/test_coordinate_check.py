@@ -40,6 +40,7 @@ def test_a_model_passes_with_mup(name):
     assert {*check.table["width"]} == {1, WIDE / BASE}
 
 
+@pytest.mark.exhaustive
 def test_the_check_says_if_its_sizes_do_not_have_the_settings_of_its_experiment(capsys):
     narrow, wide = experiments(next(iter(MODELS.values())))
     faster = wide.replace(learning_rate=0.0031)  # too small a difference for a layer to fail
@@ -91,6 +92,7 @@ def towers(score):
     return model
 
 
+@pytest.mark.exhaustive
 def test_a_summed_product_is_a_final_score_that_needs_its_multiplier():
     narrow, wide = experiments(towers(lambda u, v: (u * v).sum(-1) / BASE))
     with_mup = checked(narrow, wide, steps=1)
@@ -108,6 +110,7 @@ def test_an_ensemble_is_checked_by_its_first_member():
     assert checked(narrow.replace(algorithm=ensemble), wide.replace(algorithm=ensemble), 1).passes
 
 
+@pytest.mark.slow_cases("widths1-0.0-have not changed")
 @pytest.mark.parametrize(
     ("widths", "rate", "reason"),
     [((BASE, 40), 0.003, "differ only 1.25 times"), ((BASE, WIDE), 0.0, "have not changed")],
@@ -119,6 +122,7 @@ def test_a_check_that_could_not_fail_does_not_pass(widths, rate, reason):
     assert reason in str(check)
 
 
+@pytest.mark.exhaustive
 def test_a_layer_that_starts_at_zero_needs_a_second_step():
     def model(width):
         def init(key):

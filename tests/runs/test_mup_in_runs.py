@@ -91,6 +91,7 @@ def with_new_head(key):
     return TRAINED | {"last": jax.random.normal(key, (16, 2))}
 
 
+@pytest.mark.ci_cases("arrays")
 @pytest.mark.parametrize(
     ("start", "kept"),
     [

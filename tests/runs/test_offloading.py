@@ -44,6 +44,7 @@ def assert_close(found, expected):
 DILOCO = {"algorithm": research.algorithms.DiLoCo(period=2), "mesh.replica": 2, "mesh.fsdp": 1}
 
 
+@pytest.mark.ci_cases("all")
 @pytest.mark.parametrize(
     ("kept", "settings"),
     [("optimizer", {}), ("all", {}), ("optimizer", DILOCO)],

@@ -222,6 +222,7 @@ def test_a_setting_that_cannot_be_swept_names_the_way_to_it():
         own.replace(scale=2)
 
 
+@pytest.mark.exhaustive
 def test_methods_that_differ_only_inside_functions_each_have_a_best_run(tmp_path):
     for name, rate in (("slow", 1), ("fast", 2)):
         method = BASE.replace(algorithm=WithAnything(extra=optax.sgd(rate)))

@@ -111,6 +111,7 @@ def test_a_transformer_that_hugging_face_lacks_has_the_format_jax(tmp_path, caps
     assert outputs(tmp_path / "model", np.zeros((3, 8), np.int32)).shape[:2] == (3, 8)
 
 
+@pytest.mark.exhaustive
 def test_an_ensemble_of_transformers_is_exported_whole(tmp_path):
     (text := tmp_path / "text.txt").write_text("to be or not to be " * 200)
     experiment = research.Experiment(

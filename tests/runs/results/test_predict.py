@@ -335,6 +335,7 @@ def test_two_files_of_one_name_keep_their_scores(run, tmp_path):
         file.unlink()
 
 
+@pytest.mark.exhaustive
 def test_a_server_without_a_trained_head_predicts_nothing(tmp_path, new):
     run = trained(tmp_path, steps=1, algorithm=FedPer(clients_per_round=2))
     with pytest.raises(UserError, match="fedper trains only the clients' own models"):
@@ -392,6 +393,7 @@ def test_a_run_that_fills_empty_cells_refuses_an_unknown_category(tmp_path):
     assert np.isfinite(loaded.predict(rows, missing="fill").probabilities).all()
 
 
+@pytest.mark.slow_cases("True")
 @pytest.mark.parametrize("has_bytes", [True, False])
 def test_pixels_on_another_scale_are_refused(tmp_path, has_bytes):
     pixels = np.random.default_rng(0).integers(256, size=(40, 4, 4, 1), dtype=np.uint8)
