@@ -113,6 +113,7 @@ def test_each_origin_has_its_verdict(case, verdict):
     assert verdict(**settings) == expected
 
 
+@pytest.mark.exhaustive
 def test_each_verdict_names_the_model_of_the_hub(tmp_path, capsys):
     run = tmp_path / "run"
     commands = (

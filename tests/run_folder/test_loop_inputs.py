@@ -61,6 +61,7 @@ def start(request, tmp_path, monkeypatch):
     return start
 
 
+@pytest.mark.slow_cases("research.jit(mesh={})")
 def test_a_finished_script_returns_its_weights_only_for_the_same_training(start, monkeypatch):
     harmless = [("a plot", "a figure"), ("@", "# a comment\n@"), ("False", "False, log_every=5")]
     for edits in ([], harmless):

@@ -65,6 +65,7 @@ def test_a_shuffled_loop_resumes_within_an_epoch_and_at_its_end(tmp_path, capsys
     assert "warning" not in "".join(capsys.readouterr())
 
 
+@pytest.mark.ci_cases("epoch-signal", "epoch-crash")
 @pytest.mark.parametrize("ending", ["signal", "crash"])
 @pytest.mark.parametrize("place", ["epoch", "batch", "copy"])
 def test_a_change_at_the_start_of_an_epoch_never_counts_twice(tmp_path, place, ending):

@@ -83,6 +83,7 @@ def train(folder, change, crash_at=None):
     return np.array(model.layer.kernel[...])
 
 
+@pytest.mark.slow_cases("one weight", "a copy", "a donated copy", "a copy on one device")
 @pytest.mark.parametrize("name", [*CHANGES, *HARMLESS])
 def test_a_sharded_model_with_keys_that_its_step_donates(name, tmp_path):
     change = (CHANGES | HARMLESS)[name]

@@ -174,6 +174,7 @@ def descend(folder, steps, rate_at, kill_at=None, **options):
             run.record(weights)
 
 
+@pytest.mark.slow_cases("options1")
 @pytest.mark.parametrize("options", [{}, {"static_argnums": 1}])
 def test_a_rate_among_the_arguments_may_follow_its_schedule(options, tmp_path):
     def stairs(number):
@@ -345,6 +346,7 @@ METRICS = {
 }
 
 
+@pytest.mark.slow_cases("of each class")
 @pytest.mark.parametrize("metric", METRICS)
 def test_a_new_metric_may_have_the_shape_of_a_weight(metric, tmp_path):
     def start(steps, measure, rate=0.1):

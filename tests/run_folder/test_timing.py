@@ -73,6 +73,7 @@ def test_a_run_of_train_has_a_goodput_that_its_branch_does_not_inherit(tmp_path)
     assert (branch["starts"], branch["useful_steps"], branch["repeated_steps"]) == (1, 4, 0)
 
 
+@pytest.mark.slow_cases("")
 @pytest.mark.parametrize("damage", ["", "[]", '{"step": "4"}', '{"save_seconds": NaN}'])
 def test_a_damaged_file_costs_a_warning(damage, tmp_path, capsys):
     train(tmp_path, 1)

@@ -102,6 +102,7 @@ def test_images_and_texts_reach_the_page_and_tensorboard(tmp_path):
     assert "samples/images" not in metrics and metrics["loss"][-1] == 1
 
 
+@pytest.mark.slow_cases("jit")
 @pytest.mark.parametrize("jit", [jax.jit, partial(research.jit, mesh={"fsdp": 2, "tensor": 2})])
 def test_the_norms_of_layers_are_those_of_the_logged_step(jit, tmp_path):
     step = jit(descend)
@@ -229,6 +230,7 @@ def batches_trained(folder, source, steps):
     return seen[:steps].tolist()
 
 
+@pytest.mark.ci_cases("steps")
 @pytest.mark.parametrize("source", ["iterator", "generator", "steps", "epochs"])
 def test_a_rewind_and_a_branch_leave_out_their_batches_once(source, tmp_path):
     assert batches_trained(tmp_path / "run", source, 4) == [0, 1, 2, 3]

@@ -68,7 +68,7 @@ def other_job(path, action, monkeypatch):
     assert is_waiting.is_set()
 
 
-@pytest.mark.slow_cases("Python")
+@pytest.mark.slow_cases("Python", "command")
 @pytest.mark.parametrize("entry", ["Python", "command", "without resume"])
 def test_a_job_that_has_waited_for_the_lock_sees_the_run_of_the_other(
     entry, trained, tmp_path, monkeypatch

@@ -204,6 +204,7 @@ def partly_cached(hub, tmp_path):
     return snapshot
 
 
+@pytest.mark.exhaustive
 def test_a_partly_cached_model_gets_its_other_files(hub, partly_cached, monkeypatch):
     content = json.dumps({"image_mean": [0.1, 0.2, 0.3]}).encode()
     files = [{"type": "file", "path": "preprocessor_config.json", "size": len(content), "oid": "1"}]

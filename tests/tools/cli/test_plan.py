@@ -185,7 +185,10 @@ def test_a_compiled_plan_has_the_memory_of_its_program(capsys: pytest.CaptureFix
     assert plan["lower_bound"] == program["time"]["lower_bound"]
 
 
-@pytest.mark.slow_cases("llama3_8b --budget 10---budget allows 10 tokens, but a step has 4,194,304")
+@pytest.mark.slow_cases(
+    "llama3_8b --budget 10---budget allows 10 tokens, but a step has 4,194,304",
+    "mixtral_8x7b --hardware b200 --model.expert-kernel pallas-needs a TPU, H100 or H200",
+)
 @pytest.mark.parametrize(
     ("words", "message"),
     [

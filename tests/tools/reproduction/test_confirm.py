@@ -400,6 +400,7 @@ SUDDEN_CHAOS = CHAOS.replace(
 ).replace("first_steps=30", "first_steps=5")
 
 
+@pytest.mark.ci_cases("0.31-False-slow")
 @pytest.mark.parametrize("code", [CHAOS, SUDDEN_CHAOS], ids=["slow", "sudden"])
 @pytest.mark.parametrize(("start", "is_confirmed"), [(0.3000001, True), (0.31, False)])
 def test_a_chaotic_curve_counts_as_far_as_a_perturbed_run_follows(
@@ -415,6 +416,7 @@ def test_a_chaotic_curve_counts_as_far_as_a_perturbed_run_follows(
     assert ("DiLoCo: differs" in printed) is not is_confirmed
 
 
+@pytest.mark.exhaustive
 def test_all_papers_are_checked_also_if_one_differs_or_is_killed(tmp_path, capsys):
     right = new_experiment(tmp_path, IN_A_LOOP)
     assert main(command(right)) == 0
@@ -484,6 +486,7 @@ def test_the_distance_of_equal_replicas_may_be_any_rounding_error(distance, verd
     assert compare_with_curve(today, stored).verdict == verdict
 
 
+@pytest.mark.exhaustive
 def test_the_noise_of_a_private_curve_follows_from_its_seed():
     experiment = Experiment(
         model=LinearConfig(),
