@@ -221,13 +221,6 @@ def test_bfloat16_computes_over_float32_parameters(name: str, mesh: str) -> None
 # The combinations that CI does not compile ----------------------------------------------------
 
 
-@pytest.mark.slow_cases(
-    "resnet-group-fsdp8",
-    "gpt2-interleaved-stage2-data2-tensor2",
-    "gpt2-1f1b-stage2-data2-context2",
-    "llama-lora-1f1b-stage2-fsdp2-tensor2",
-    "mixture-1f1b-stage2-data2-expert2",
-)
 @pytest.mark.ci_cases(
     "gpt2-context2-fsdp2-tensor2",
     "gemma-context2-fsdp2-tensor2",
