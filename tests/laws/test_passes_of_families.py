@@ -22,7 +22,7 @@ from tests.own_models.axes import Built
 LENGTH, WIDTH, TABLE, CLASSES = 2048, 64, 2**16, 32
 TOKENS = np.random.default_rng(0).integers(CLASSES, size=(16, LENGTH), dtype=np.int32)
 ADAGRAD = partial(optax.adagrad, eps=1e-7)
-"""It has a state to offload, and leaves unread rows alone."""
+"""Adagrad has a state to offload, and leaves unread rows alone."""
 FAMILIES = {
     "synchronous": algorithms.Synchronous(),
     "replicas": algorithms.DiLoCo(replicas=1),

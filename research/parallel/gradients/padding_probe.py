@@ -66,7 +66,7 @@ def is_worth_probing(work: int, batch: Tree, mesh: Mesh, dtype: str | None) -> b
 
 
 def stored_padding(text: str | None) -> Padding | Capacities | None:
-    """Returns the decision that a run has stored. Earlier releases stored no capacities."""
+    """Returns the decision that a run has stored, or None if a probe must still choose it."""
     if text == Padding.COMPUTED.value:
         return Padding.COMPUTED
     if text is None or not text.startswith("["):

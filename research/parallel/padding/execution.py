@@ -166,7 +166,8 @@ class _Values:
 
         # The row and the position of each wanted token, [devices, tokens]
         if new is None:
-            row, position = jnp.divmod(jnp.tile(jnp.arange(rows * length), (devices, 1)), length)
+            all_tokens = jnp.tile(jnp.arange(rows * length), (devices, 1))
+            row, position = jnp.divmod(all_tokens, length)
         else:
             row, position = jnp.divmod(self._contents[new.tokens].entries, new.tokens.length)
             position = jnp.clip(position - new.offset, 0, length - 1)

@@ -79,7 +79,8 @@ def _traced(
         program, shapes = pure_program(lambda *each: function(*each), *arguments)
     except UserError:  # it has effects. The loss as written raises any error of the user's
         return None, None
-    weights, batch = jax.tree.unflatten(jax.tree.structure([*arguments]), program.invars)
+    structure = jax.tree.structure([*arguments])
+    weights, batch = jax.tree.unflatten(structure, program.invars)
     leaves = jax.tree.leaves
     return ListedProgram.of(program, leaves(weights), leaves(batch), capacity, microbatches), shapes
 
