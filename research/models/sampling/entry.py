@@ -24,7 +24,7 @@ from research.models.sampling.generation import (
 from research.parallel.decoding.flat_program import flat_program
 from research.parallel.decoding.future import described
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.graph import needed_for, reached, variables
+from research.parallel.jaxprs.graph import depending_on, needed_for, reached, variables
 from research.parallel.jaxprs.primitives import DRAWS
 from research.parallel.jaxprs.rewriting import as_function, equations_of
 from research.parallel.library.losses.trees import EVERYWHERE, hide_static, restore_static
@@ -218,15 +218,13 @@ def _vocabulary_of(program: Jaxpr) -> int:
     """Returns the number of tokens that a model can read. Its embedding may have more rows than it
     has logits, such as one for a start token."""
     sizes = [shape(program.outvars[0])[-1]]
-    from_tokens = {program.invars[0]}
-    for equation in program.eqns:
-        if from_tokens.isdisjoint(variables(equation.invars)):
-            continue
+    tokens = program.invars[:1]
+    from_tokens = reached(program.eqns, tokens)
+    for equation in depending_on(program.eqns, tokens):
         table = equation.invars[0]
         if equation.primitive.name == "gather" and from_tokens.isdisjoint(variables([table])):
             axes = equation.params["dimension_numbers"].start_index_map
             sizes += [shape(table)[axis] for axis in axes]
-        from_tokens.update(equation.outvars)
     return max(sizes)
 
 

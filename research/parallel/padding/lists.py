@@ -23,7 +23,13 @@ from jax.typing import ArrayLike
 from research.parallel.dimensions.rules import Atom
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
-from research.parallel.jaxprs.graph import depending_on, needed_for, operands_of, variables
+from research.parallel.jaxprs.graph import (
+    depending_on,
+    needed_for,
+    operands_of,
+    results_of,
+    variables,
+)
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.padding.axes import Flow, Node, Place, Places, Stream
@@ -179,7 +185,7 @@ class Choice:
                 continue
             [logits] = node.equation.outvars
             later = depending_on(equations, [logits])
-            results = {logits, *(result for equation in later for result in equation.outvars)}
+            results = {logits, *results_of(later)}
             others = {*operands_of(later)} - results
             if self._key(flow, logits) not in {self._key(flow, other) for other in others}:
                 of_heads |= results

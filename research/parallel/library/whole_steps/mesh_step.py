@@ -320,7 +320,8 @@ class MeshStep:
             if probe is None:
                 probe, (padding, share) = self._first_saving(plan, flat, call)
             else:
-                padding, share = Saving(probe.saving(call).padding)
+                padding = probe.saving(call).padding
+                share = 0  # only the first call reports it
         if padding == prepared.padding:
             return prepared
         self._earlier[flat.signature, prepared.padding] = prepared
