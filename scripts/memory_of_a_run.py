@@ -97,7 +97,7 @@ def phases(folder: Path, width: int) -> dict:
         loaded = LoadedRun(RunFolder(run))
         batch = {"inputs": inputs[:4] * np.nan, "targets": targets[:4]}
         with jax.set_mesh(loaded.mesh):
-            finding = Probe(loaded.functions).first_not_finite(loaded.state, batch, lambda: None)
+            finding = Probe(loaded.engine).first_not_finite(loaded.state, batch, lambda: None)
         assert finding.layer == "tower/0", finding
 
     return {

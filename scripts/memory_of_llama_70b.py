@@ -51,8 +51,8 @@ def llama(layers: int) -> research.Experiment:
 
 def phases(training) -> dict:
     """Returns for each phase the bytes that it holds, and a function that lowers its program."""
-    functions, learner = training.functions, training.functions.single
-    state, batch = functions.abstract_state, training.abstract_batch()
+    engine, learner = training.engine, training.engine.single
+    state, batch = engine.abstract_state, training.abstract_batch()
     share, weights = bytes_per_device(state), bytes_per_device(state.parameters)
     stack = max(jax.tree.leaves(state.parameters), key=lambda leaf: leaf.size)
     layer = abstract_layer(stack, Move("", 0, (), (0,)))
@@ -61,8 +61,8 @@ def phases(training) -> dict:
     loop = np.zeros((1, 2), np.uint32), np.zeros(2, np.int32)  # a key, and the tokens' numbers
 
     def with_model(function, *settings, **options):
-        return functions.jit(
-            lambda state, *arrays: function(functions.model(state), *settings, *arrays), **options
+        return engine.single.jit(
+            lambda state, *arrays: function(engine.model(state), *settings, *arrays), **options
         )
 
     begin = with_model(read_prompts, True, 1, 256)
@@ -73,11 +73,11 @@ def phases(training) -> dict:
         return totals_of(learner.loss, module, jax.tree.map(lambda rows: rows[::8], batch))
 
     return {
-        "initialize": (0, lambda: functions.init.lower(None)),
-        "from-weights": (weights, lambda: functions.init.lower(state.parameters)),
+        "initialize": (0, lambda: training.programs.init.lower(None)),
+        "from-weights": (weights, lambda: training.programs.init.lower(state.parameters)),
         "step": (share, training.lower),
         "restack": (1.25 * share, lambda: write.lower(stack, layer, (0,), 0)),
-        "evaluate": (weights, lambda: functions.evaluate.lower(state, batch)),
+        "evaluate": (weights, lambda: training.programs.evaluate.lower(state, batch)),
         "export": (weights + 4 * layer.size, lambda: layer_at.lower(stack, (0,))),
         "find-nan": (share + weights, lambda: jax.jit(watch).lower(state, batch)),
         "sample": (weights, lambda: more.lower(state, *begin.eval_shape(*prompt), *loop)),
@@ -95,9 +95,9 @@ def main() -> int:
     with compiling_for("h100:64") as devices:
         mesh = experiment.mesh.build(devices)
         training = RunSetup(experiment, mesh, data_for_shapes(experiment)).training
-        known, functions = phases(training), training.functions
-        share = bytes_per_device(functions.abstract_state)
-        print(f"{functions.single.size / 4e9:.1f} B parameters, {share / 1e9:.1f} GB of state")
+        known, engine = phases(training), training.engine
+        share = bytes_per_device(engine.abstract_state)
+        print(f"{engine.single.size / 4e9:.1f} B parameters, {share / 1e9:.1f} GB of state")
         for name in options.phases or known:
             size, lower = known[name]
             with jax.set_mesh(mesh):

@@ -26,7 +26,7 @@ data = data_for_shapes(experiment)
 run = RunSetup(experiment, experiment.mesh.build(), data)
 with jax.set_mesh(run.mesh):
     compiled = run.training.lower().compile()
-state = run.training.functions.abstract_state
+state = run.training.engine.abstract_state
 parameters = sum(leaf.size for leaf in jax.tree.leaves(state.parameters))
 memory = compiled.memory_analysis()
 print(json.dumps({"parameters": parameters, "state_bytes": memory.argument_size_in_bytes}))

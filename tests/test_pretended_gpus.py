@@ -161,6 +161,6 @@ def test_the_run_of_make_train_trains(count, mesh, losses_on_cpus, research, tmp
     )
     assert f"{count} {KIND} device" in output
     assert "sample of 2 tokens" in output
-    assert_step_is_for_gpus(programs, "jit__step", count, count)
+    assert_step_is_for_gpus(programs, "jit_advance", count, count)
     assert all(record["mfu"] > 0 for record in read_metrics(tmp_path / "run"))  # of an H100's peak
     np.testing.assert_allclose(losses_of(tmp_path / "run"), losses_on_cpus, rtol=TOLERANCE)

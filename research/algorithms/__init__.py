@@ -10,8 +10,8 @@
 `ALGORITHMS` has all of them by name. To add an algorithm, write its file and add a line to that
 table.
 
-`algorithm.py` has the interface that all algorithms implement, and `setup.py`, `functions.py` and
-`training.py` have its parts. The base classes and compiled functions of a family are in its
+`algorithm.py` has the interface that all algorithms implement, and `setup.py`, `engine.py` and
+`training.py` have its parts. The base classes and the engine of a family are in its folder
 `engine`. The files `own_*.py` apply them to your loss, and `around_step.py` to your step.
 
 An algorithm of your own is a `ReplicatedAlgorithm` that returns a `Rule`, or a `FederatedAlgorithm`
@@ -33,6 +33,7 @@ from research.algorithms.asynchronous.engine.virtual_time import (
 )
 from research.algorithms.asynchronous.hogwild import Hogwild
 from research.algorithms.asynchronous.staleness_aware import StalenessAwareSGD
+from research.algorithms.engine import Engine
 from research.algorithms.ensembles.batch_ensemble import BatchEnsemble
 from research.algorithms.ensembles.deep_ensemble import DeepEnsemble
 from research.algorithms.ensembles.snapshot_ensemble import SnapshotEnsemble
@@ -70,7 +71,6 @@ from research.algorithms.federated.pfedme import PFedMe
 from research.algorithms.federated.q_fedavg import QFedAvg
 from research.algorithms.federated.scaffold import Scaffold
 from research.algorithms.federated.secure_dp_sgd import SecureDPSGD
-from research.algorithms.functions import Functions
 from research.algorithms.private.dp_ftrl import DPFTRL
 from research.algorithms.private.dp_sgd import DPSGD, AdaptiveClip
 from research.algorithms.replicated.adasum import Adasum
@@ -189,6 +189,7 @@ __all__ = [
     "DelayCompensatedSGD",
     "DiLoCo",
     "Ditto",
+    "Engine",
     "ExponentialDurations",
     "FedAvg",
     "FedAvgDPSGD",
@@ -201,7 +202,6 @@ __all__ = [
     "FedRep",
     "FedSGD",
     "FederatedAlgorithm",
-    "Functions",
     "GradientAveraging",
     "GradientPush",
     "Hogwild",

@@ -5,7 +5,7 @@
     state, loss = train_step(state, batch)
 
 The user's loop passes a `StepState` in the place of each argument of its state. A family gets their
-arrays as a list, and runs the `LocalStep` on them with the engine that its runs have.
+arrays as a list. It proves what it needs of the `LocalStep`, and hands it to the `Engine` of runs.
 """
 
 import inspect
@@ -20,6 +20,9 @@ from jax.sharding import NamedSharding
 from jax.stages import Lowered
 
 from research.algorithms.algorithm import Algorithm, refuse_complex
+from research.algorithms.engine import Engine
+from research.algorithms.local_update import SHARED
+from research.algorithms.proven_update import EXAMPLES, ProvenUpdate
 from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
@@ -34,6 +37,7 @@ from research.base.step_calls import (
 from research.errors import UserError, located
 from research.hosts.group.log import log
 from research.hosts.system.device_memory import fetched
+from research.learner import Batch
 from research.learner.placed_model import shardings_of
 from research.learner.stack import stack_copies
 from research.optimizers import SGD
@@ -144,6 +148,7 @@ class AlgorithmStep:
         self._positions = [0]
         """The positions of the state among the arguments of the user's function."""
         self._programs = cache(self._program)
+        self._engine = cache(self._new_engine)
         if is_shipped(type(algorithm)):  # a user's check may read the optimizer of a run
             for name, annotation in field_types(type(algorithm)).items():
                 if isinstance(value := getattr(algorithm, name), int | float):
@@ -169,9 +174,13 @@ class AlgorithmStep:
         """Returns the step whose `weights` are all that the algorithm must change."""
         return local
 
+    def _new_engine(self, local: LocalStep) -> Engine[ProvenUpdate]:
+        """Returns the family's engine. Raises UserError if it cannot take the `local` step."""
+        raise NotImplementedError
+
     def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
         """Returns the state before the first step, given the arrays of the user's `create`."""
-        raise NotImplementedError
+        return State(arrays, self._without_model(local, self._engine(local).initial(arrays)))
 
     def _first_state(
         self, local: LocalStep, creation: Creation, arrays_of: Callable[[Creation], list[jax.Array]]
@@ -179,9 +188,29 @@ class AlgorithmStep:
         """Returns the values of the state whose shapes `_start` gives."""
         return self._start(local, arrays_of(creation))
 
-    def _shardings(self, local: LocalStep, shapes: State) -> State:
-        """Returns the shardings of a state with these `shapes`."""
-        raise NotImplementedError
+    def _shardings(self, local: LocalStep) -> State:
+        """Returns the shardings of the state on the devices."""
+        own = self._without_model(local, self._engine(local).shardings)
+        return State(local.state_shardings, own)
+
+    def _without_model(self, local: LocalStep, whole: Tree) -> Tree:
+        """Returns the algorithm's own part of the `whole` state of its engine."""
+        return whole._replace(**dict.fromkeys(self._engine(local).model_fields, ()))
+
+    def _with_model(self, local: LocalStep, state: State) -> Tree:
+        """Returns the whole state of the engine."""
+        engine = self._engine(local)
+        model = engine.single.model_in(state.algorithm.step, state.arrays)
+        fields = {name: getattr(model, name) for name in engine.model_fields}
+        return state.algorithm._replace(**fields)
+
+    def _state_after(self, local: LocalStep, before: State, whole: Tree) -> State:
+        """Inverts `_with_model`. The state `before` gives the arrays that the engine lacks."""
+        engine = self._engine(local)
+        fields = {name: getattr(whole, name) for name in engine.model_fields}
+        model = engine.single.model_in(whole.step, before.arrays)._replace(**fields)
+        arrays = engine.single.arrays_of(model, before.arrays)
+        return State(arrays, self._without_model(local, whole))
 
     def _inputs(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> tuple[LocalStep, Inputs]:
         """Returns the local step and its inputs for the arguments after the state."""
@@ -195,9 +224,19 @@ class AlgorithmStep:
         """Returns the `inputs` with the `event` for this `state`, if the family has events."""
         return inputs
 
+    def _engine_batch(self, local: LocalStep, inputs: Inputs) -> Batch:
+        """Returns the `inputs` as the engine takes them."""
+        return {
+            EXAMPLES: local.rows_first(inputs.batch),
+            SHARED: inputs.shared,
+            **dict(inputs.event),
+        }
+
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         """Returns the next state and the outputs of the user's step."""
-        raise NotImplementedError
+        before = self._with_model(local, state)
+        after, outputs = self._engine(local).advance(before, self._engine_batch(local, inputs))
+        return self._state_after(local, state, after), outputs
 
     def _may_skip_padding(self, local: LocalStep) -> bool:
         """Returns whether local steps run outside of any `vmap`."""
@@ -227,7 +266,8 @@ class AlgorithmStep:
         """Raises RunError for a failure for which `_check_step` has not waited."""
 
     def _metrics(self, state: State) -> dict[str, Tree]:
-        raise NotImplementedError
+        whole = self._with_model(self._first, state)
+        return self._engine(self._first).extra_metrics(int(whole.step), whole)
 
     # What users call ----------------------------------------------------------------------------
 
@@ -279,6 +319,7 @@ class AlgorithmStep:
             for number in () if self._takes_complex else local.model.weights:
                 if local.state_shapes[number].dtype.kind == "c":
                     refuse_complex(local.roles.arrays[number].name)
+            self._engine(local)
             self._shapes = jax.eval_shape(lambda x: self._start(local, x), local.state_shapes)
             self._placed = _named(local, self._stored_shardings(local))
         self._expected = _outline(_named(local, self._shapes))
@@ -301,7 +342,7 @@ class AlgorithmStep:
 
     def _stored_shardings(self, local: LocalStep) -> State:
         """Returns the shardings of the state between two steps, when some may lie on the host."""
-        shardings = self._shardings(local, self._shapes)
+        shardings = self._shardings(local)
         if not self._step._of_shard.offload:
             return shardings
         arrays, own = abstract(self._shapes, shardings)

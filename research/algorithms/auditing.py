@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.functions import State
+from research.algorithms.engine import State
 from research.algorithms.training import Training
 from research.base.configuration import NonNegativeInt
 from research.base.meanings import STATE, declare
@@ -86,7 +86,7 @@ class AuditableTraining(Training):
         train = self.data.train
         if not isinstance(train, Canaries):
             return None
-        before = self._canary_losses(self.functions.init(), train)
+        before = self._canary_losses(self.programs.init(), train)
         decrease = before - self._canary_losses(state, train)
         delta = DELTA if self.account is None else self.account.budget.delta
         return audit(decrease, train.included, delta)

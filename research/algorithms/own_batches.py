@@ -68,7 +68,7 @@ class OwnBatches:
             )
         if len(layout.local_rows) < layout.count:
             rows = jax.tree.map(lambda array: array[layout.local_rows], rows)
-        return layout.place(rows) | self._training.functions.extra_inputs(step)
+        return layout.place(rows) | self._training.engine.extra_inputs(step)
 
     def _examples(self, tree: Tree, where: str, rows: int | None = None) -> Example:
         examples = as_examples(tree, self._form, where, self._like)

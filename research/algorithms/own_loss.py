@@ -30,7 +30,7 @@ from flax import nnx
 from flax.nnx.traversals import flatten_mapping
 from jax.tree_util import PyTreeDef
 
-from research.algorithms.functions import Functions
+from research.algorithms.engine import Engine
 from research.algorithms.integer_state import Seeds, find_seeds, with_offset
 from research.algorithms.own_state import Leaf, Role, is_float, leaves_of, with_folded_keys
 from research.algorithms.own_trees import free_paths, generator_of, restored, stored
@@ -202,14 +202,14 @@ class TreeModel:
                 trees[part] = None if given is None else _only_arrays(_created(given, key), part)
         return TreeModule(jax.tree.map(jnp.asarray, trees))
 
-    def initial_weights(self, functions: Functions) -> Tree:
-        """Returns the given parameters for `functions.init` (None: `build` creates them)."""
-        if isinstance(self.parameters, InMemory) and functions.is_ensemble and functions.copies:
+    def initial_weights(self, engine: Engine) -> Tree:
+        """Returns the given parameters for `programs.init` (None: `build` creates them)."""
+        if isinstance(self.parameters, InMemory) and engine.is_ensemble and engine.copies:
             inform_once(
                 "all members start from the same parameters: give `from_loss` a function of a key "
                 "that returns them, so that each member has its own"
             )
-        return self._placed("parameters", functions.single.shapes, functions.single.shards)
+        return self._placed("parameters", engine.single.shapes, engine.single.shards)
 
     def place_frozen(self, learner: Learner) -> None:
         """Lets `learner` read the given frozen weights from the host."""

@@ -18,7 +18,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from research.algorithms.functions import State
+from research.algorithms.engine import State
+from research.algorithms.programs import INIT
 from research.algorithms.training import Training
 from research.base import Tree
 from research.learner import Batch
@@ -67,18 +68,18 @@ def excess_influence(
     `read(indexes)` returns examples (None: synthetic ones, which reveal no record). `state` has the
     model (None: the initial one).
     """
-    functions = training.functions
-    if not hasattr(functions, "clipping"):
+    engine = training.engine
+    if not hasattr(engine, "clipping"):
         return None
-    clipping: Clipping = functions.clipping(training.rows_at_once)
-    read = read or partial(_synthetic_examples, functions.specification)
+    clipping: Clipping = engine.clipping(training.rows_at_once)
+    read = read or partial(_synthetic_examples, engine.single.specification)
     rows = read(clipping.layout.local_rows)
     shape = np.shape(rows.get("weights", clipping.layout.local_rows))
-    with jax.set_mesh(functions.mesh):
+    with jax.set_mesh(engine.mesh):
         batch = clipping.layout.place(rows | {"weights": np.ones(shape, np.float32)})
         if state is None:
-            state = compile_on_all_processes(functions.shared(functions.init, None))(None)
-        program = functions.jit(partial(_changes, clipping), out_shardings=functions.replicated)
+            state = compile_on_all_processes(training.programs.shared(INIT, None))(None)
+        program = engine.single.jit(partial(_changes, clipping), out_shardings=engine.replicated)
         lowered = program.lower(state, batch, np.float32(CLIP_NORMS[0]))
         compiled = compile_on_all_processes(lowered, training.deterministic)
         for clip_norm in CLIP_NORMS:

@@ -10,9 +10,10 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.algorithms.engine import Engine, State
 from research.algorithms.feeding import checked, evaluation_feed, placing
-from research.algorithms.functions import Functions, State
 from research.algorithms.padded_data import saving_of_run
+from research.algorithms.programs import EVALUATE, STEP, Programs
 from research.algorithms.setup import Setup
 from research.base.configuration import is_shipped, multiples_near
 from research.base.piecewise import Piecewise
@@ -61,7 +62,7 @@ class Training:
     def __init__(
         self,
         setup: Setup,
-        functions: Functions,
+        engine: Engine,
         batches: Callable[[], Any],
         batch_layout: BatchLayout,
         evaluation_layout: BatchLayout | None = None,
@@ -70,7 +71,9 @@ class Training:
         """`batches()` is called when the first batch is needed. It returns an object with the
         interface of `Batches`. `rows_at_once` is the number of examples whose activations a step
         holds at the same time, on all devices (None: a microbatch)."""
-        self.setup, self.functions = setup, functions
+        self.setup = setup
+        self.engine = engine
+        self.programs = Programs(engine)
         self.data = setup.data
         self._make_batches = batches
         self.batch_layout = batch_layout
@@ -88,11 +91,11 @@ class Training:
     @property
     def deterministic(self) -> bool:
         """Whether programs for GPUs are compiled to give the same bits in every run."""
-        return self.functions.single.compiler.deterministic
+        return self.engine.single.compiler.deterministic
 
     @deterministic.setter
     def deterministic(self, value: bool) -> None:
-        self.functions.single.compiler.deterministic = value
+        self.engine.single.compiler.deterministic = value
 
     # Batches --------------------------------------------------------------------------------------
 
@@ -118,7 +121,7 @@ class Training:
         batches, layouts = self.batches, self.layouts
         self.workers = Workers(*self.reading)
         changes = [step + 1 for step in layouts.changes if step > start]
-        expect_slow_steps([*self.functions.first_exchanges(start), *changes])
+        expect_slow_steps([*self.engine.first_exchanges(start), *changes])
         original = getattr(batches, "source", None)
         placings = layouts.map(partial(placing, self.setup, original))
         source, _ = placings.at(0)
@@ -137,7 +140,7 @@ class Training:
                 if (rows := next(steps, None)) is None:
                     return
                 self.workers.waited += time.perf_counter() - began
-                yield places.at(step)(checked(self.setup, rows)) | self.functions.extra_inputs(step)
+                yield places.at(step)(checked(self.setup, rows)) | self.engine.extra_inputs(step)
         finally:
             getattr(steps, "close", lambda: None)()
 
@@ -145,9 +148,9 @@ class Training:
 
     def abstract_batch(self, step: int = 0) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and shardings of a step's batch and extra inputs."""
-        extra = self.functions.extra_inputs(0)
+        extra = self.engine.extra_inputs(0)
         rows = self.layouts.at(step).abstract(self.batches.rows(0, [0]))
-        return rows | abstract(extra, dict.fromkeys(extra, self.functions.replicated))
+        return rows | abstract(extra, dict.fromkeys(extra, self.engine.replicated))
 
     @cached_property
     def saving(self) -> Saving:
@@ -155,33 +158,30 @@ class Training:
         # The decision would reveal something about the examples of a private run.
         if self.account is not None or not self.has_examples:
             return Saving(Padding.COMPUTED)
-        rows = self.functions.rows_of_a_model(self.setup.batch_size)
-        return saving_of_run(self.functions.single, self.data.train, rows)
+        rows = self.engine.rows_of_a_model(self.setup.batch_size)
+        return saving_of_run(self.engine.single, self.data.train, rows)
 
     def lower(self) -> jax.stages.Lowered:
         """Returns the training step, lowered for the shapes of its batch."""
         with OUTERMOST(Outermost(padding=self.saving.padding)):
-            return self.functions.step.lower(self.functions.abstract_state, self.abstract_batch())
+            return self.programs.step.lower(self.engine.abstract_state, self.abstract_batch())
 
     def lowered_at(self, step: int) -> Any:
         """Returns the training step, lowered for the batch size of this `step`."""
-        functions = self.functions
-        if not (functions.takes_any_batch or functions.takes_inputs or functions.twins):
-            return self.lower()
         batch = self.abstract_batch(step)
         with OUTERMOST(Outermost(padding=self.saving.padding)):
-            return functions.shared(functions.step, functions.abstract_state, batch)
+            return self.programs.shared(STEP, self.engine.abstract_state, batch)
 
     def compile(self) -> Callable[[State, Any], tuple[State, Any]]:
         """Returns the compiled training step, which has a program for each batch size."""
-        programs, reduce_metrics = self._programs, self.functions.reduce_metrics
+        programs, reduce_metrics = self._programs, self.engine.reduce_metrics
         for first, layout in self.layouts.parts.items():
             if layout.count not in programs:
                 start = time.perf_counter()
                 options = self.deterministic, self.traced
                 programs[layout.count] = compile_on_all_processes(self.lowered_at(first), *options)
                 self.compiling_seconds += time.perf_counter() - start
-                if needs := self.functions._needs():
+                if needs := self.engine.needs():
                     warn_of_traffic(programs[layout.count], needs)
                 release_freed_memory()
         program, *others = programs.values()
@@ -197,8 +197,9 @@ class Training:
 
     def _keeping_states(self) -> Callable[[State, Batch], tuple[State, StepMetrics]]:
         """Returns a step that leaves its state intact. It copies that only if it must."""
-        is_ours = is_shipped(type(self)) and is_shipped(type(self.functions))
-        if is_ours and not self._programs and self.functions._stop_donating():
+        is_ours = is_shipped(type(self)) and is_shipped(type(self.engine))
+        if is_ours and not (self._programs or self.engine.keeps_state_on_host):
+            self.programs.stop_donating()
             return lambda state, batch: self.compile()(state, batch)
         return lambda state, batch: self.compile()(jax.tree.map(_copy, state), batch)
 
@@ -209,7 +210,7 @@ class Training:
     def extra_metrics(self, step: int, state: State) -> dict[str, Any]:
         """Returns metrics that are computed only for logged steps, including the spent privacy
         budget."""
-        metrics = self.functions.extra_metrics(step, state)
+        metrics = self.engine.extra_metrics(step, state)
         if self.setup.optimizer.known_learning_rate(self.setup.steps) is None:
             rate = logged_learning_rate(state.optimizer)
             if rate is not None:
@@ -236,14 +237,14 @@ class Training:
         batches = self.evaluation_batches(source, limit)
         chosen = self.evaluated_at_once(source, limit)
         if 0 < len(chosen) <= self.most_at_once:
-            layout = BatchLayout.of(self.functions.replicated, len(chosen))
+            layout = BatchLayout.of(self.engine.replicated, len(chosen))
             batches = iter([layout.place(read_rows(source, chosen))])
-        return evaluate(self.call("evaluate"), state, batches, self.has_perplexity)
+        return evaluate(self.call(EVALUATE), state, batches, self.has_perplexity)
 
     def evaluated_at_once(self, source: Source, limit: int) -> np.ndarray:
         """Returns the examples of an evaluation, if its loss is only right for a single batch and
         they fill several. Otherwise the result is empty."""
-        loss, rows = self.functions.single.loss, self.evaluation_layout.count
+        loss, rows = self.engine.single.loss, self.evaluation_layout.count
         chosen = np.asarray(evaluated_examples(len(source), rows, limit))
         is_unknown = isinstance(loss, FunctionObjective) and loss.traits.has_unknown_count
         return chosen if is_unknown and len(chosen) > self.evaluation_part.count else chosen[:0]
@@ -251,7 +252,7 @@ class Training:
     @property
     def most_at_once(self) -> int:
         """The largest number of examples that one device evaluates in a single batch."""
-        return EVALUATION_BYTES // self.functions.single.traits.bytes_per_example
+        return EVALUATION_BYTES // self.engine.single.traits.bytes_per_example
 
     def scored(self, source: Source) -> Source:
         """Returns `source` as evaluations read it: each token of a client's text counts once."""
@@ -277,7 +278,7 @@ class Training:
     def evaluation_part(self) -> BatchLayout:
         """The part of an evaluation's batch that is computed at once. It needs no more memory than
         a training step."""
-        layout, learner = self.evaluation_layout, self.functions.single
+        layout, learner = self.evaluation_layout, self.engine.single
         if layout.count <= self.rows_at_once or learner.loss.compares_examples:
             return layout
         if learner.evaluates_microbatches or learner.loss.is_unproven:
@@ -295,7 +296,7 @@ class Training:
         layout = self.evaluation_part
         limit *= self.evaluation_layout.count // layout.count
         workers = Workers(self.reading[0])
-        return evaluation_feed(self.setup, self.functions.single, source, layout, limit, workers)
+        return evaluation_feed(self.setup, self.engine.single, source, layout, limit, workers)
 
     def sums_of_examples(
         self, state: State, source: Source, limit: int = 0
@@ -304,20 +305,16 @@ class Training:
         examples."""
         chosen = evaluated_examples(len(source), self.evaluation_layout.count, limit)
         batches = self.evaluation_batches(self.scored(source), limit)
-        sums = sums_of(self.call("evaluate_each"), state, batches)
+        sums = sums_of(self.call("totals_of_each"), state, batches)
         return {name: values[: len(chosen)] for name, values in sums.items()}, chosen
 
     def call(self, name: str) -> Callable[[Any, dict[str, jax.Array]], Any]:
-        """Returns the function `name` of `functions`. It is compiled at its first call."""
+        """Returns the engine's function with this `name`. It is compiled at its first call."""
 
         def compiled(state: Any, batch: dict[str, jax.Array]) -> Any:
             key = name, num_rows(batch), jax.tree.structure(state)  # it may have only weights
             if key not in self._compiled:
-                program = getattr(self.functions, name)
-                if name in self.functions.twins:
-                    lowered = self.functions.shared(program, state, batch)
-                else:
-                    lowered = program.lower(state, batch)
+                lowered = self.programs.shared(name, state, batch)
                 self._compiled[key] = compile_on_all_processes(lowered, self.deterministic)
             return self._compiled[key](state, batch)
 
@@ -331,14 +328,14 @@ def _copy(leaf: jax.Array | np.ndarray) -> jax.Array | np.ndarray:
 
 
 def on_shared_batches(
-    setup: Setup, functions: Functions, per_device: int = 1, kind: type[Training] = Training
+    setup: Setup, engine: Engine, per_device: int = 1, kind: type[Training] = Training
 ) -> Training:
     """Returns a training whose steps have one batch of the whole data set, split over the mesh.
     `kind` is its class."""
     layout = shared_batch(setup.mesh, setup.batch_size, setup.optimizer.microbatches, per_device)
     layouts = Piecewise.of(layout)
     microbatches = setup.optimizer.microbatches
-    for step, size in setup.later_batches if functions.takes_any_batch else ():
+    for step, size in setup.later_batches if engine.takes_any_batch else ():
         devices = layout.count // layout.sharding.shard_shape((layout.count,))[0]
         if size % (parts := devices * per_device * microbatches):
             raise UserError(
@@ -353,7 +350,7 @@ def on_shared_batches(
             return StreamBatches(train, sizes, setup.seed, setup.steps)
         return Batches(train, sizes, setup.seed)
 
-    training = kind(setup, functions, batches, layout)
+    training = kind(setup, engine, batches, layout)
     training.rows_at_once //= per_device
     training.layouts = layouts
     return training

@@ -72,9 +72,9 @@ def expected(step: Step) -> list[Expected]:
 
     For models that are not transformers, only the messages about parameters are known.
     """
-    functions = step.functions
+    engine = step.engine
     rows: list[Expected] = []
-    if functions.theory_covers_models:
+    if engine.theory_covers_models:
         passes = passes_of(step)
         rows += _parameters(step, passes)
         rows += expected_of_matrices(step)
@@ -82,8 +82,8 @@ def expected(step: Step) -> list[Expected]:
             for part in (_layers, _vocabulary, _stages):
                 rows += part(step, passes)
         # If a device trains several models, each of them sends these messages.
-        rows = [replace(row, wire=functions.models_per_device * row.wire) for row in rows]
-    return [row for row in [*rows, *functions.expected_messages()] if row.wire > 0]
+        rows = [replace(row, wire=engine.models_per_device * row.wire) for row in rows]
+    return [row for row in [*rows, *engine.expected_messages()] if row.wire > 0]
 
 
 def _along(

@@ -273,7 +273,7 @@ def inspect(
         deterministic=single.compiler.deterministic,
         is_narrow=step.itemsize == 2,
         expected=expected(step),
-        needs=step.functions._needs(),
+        needs=step.engine.needs(),
         local_steps=load.steps,
     )
     found = read_step(compiled, facts, hardware)

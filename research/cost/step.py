@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from flax import nnx
 from flax.traverse_util import flatten_dict, unflatten_dict
 
-from research.algorithms import Functions
+from research.algorithms import Engine
 from research.learner import Learner
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Settings, find_blocks, settings_of
@@ -23,35 +23,35 @@ from research.parallel.spmd.layout import LAYOUT, axes_of_spec, path_text
 class Step:
     """A training step, described by the sizes that the formulas need."""
 
-    functions: Functions
+    engine: Engine
     """The functions of the algorithm. The other attributes describe a single model."""
     model: Any
     batch: int  # rows of a model, over all devices
     pipeline: PipelineConfig
 
     @classmethod
-    def of(cls, functions: Functions, model: Any, batch: int, pipeline: PipelineConfig) -> "Step":
+    def of(cls, engine: Engine, model: Any, batch: int, pipeline: PipelineConfig) -> "Step":
         """Returns the step of an algorithm. `batch` is the setting --data.batch."""
-        return cls(functions, model, functions.rows_of_a_model(batch), pipeline)
+        return cls(engine, model, engine.rows_of_a_model(batch), pipeline)
 
     @property
     def single(self) -> Learner:
         """The functions of one model."""
-        return self.functions.single
+        return self.engine.single
 
     @property
     def platform(self) -> str:
         """Platform for which the step is compiled: cpu, gpu or tpu."""
-        return str(self.functions.mesh.devices.flat[0].platform)
+        return str(self.engine.mesh.devices.flat[0].platform)
 
     @property
     def state(self) -> Any:
         """The abstract state on the devices."""
-        return self.functions.state_on_devices
+        return self.engine.state_on_devices
 
     @property
     def mesh(self) -> dict[str, int]:
-        return dict(self.functions.mesh.shape)
+        return dict(self.engine.mesh.shape)
 
     def among(self, *axes: str) -> tuple[str, ...]:
         """Returns the axes that have more than one device."""
@@ -64,7 +64,7 @@ class Step:
         If each model has its own batch, `replica` is not one of them.
         """
         axes = LAYOUT["batch"].mesh_axes
-        return tuple(a for a in axes if a != "replica" or not self.functions.own_batches)
+        return tuple(a for a in axes if a != "replica" or not self.engine.own_batches)
 
     @property
     def microbatches(self) -> int:

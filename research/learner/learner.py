@@ -42,7 +42,16 @@ from research.learner.module_loss import ModuleLoss, check_remat, has_full_remat
 from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
 from research.learner.rewrites import most_logits, notes_of, rewritten
-from research.learner.state import NO_HOOKS, Batch, Hooks, StepMetrics, Sums, TrainState
+from research.learner.state import (
+    NO_HOOKS,
+    Batch,
+    Begun,
+    Hooks,
+    OfReplicas,
+    StepMetrics,
+    Sums,
+    TrainState,
+)
 from research.learner.traits import Traits
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.losses.loss import divisor, mean_loss
@@ -70,6 +79,9 @@ from research.parallel.spmd.fsdp import gather_once, placed_like
 from research.parallel.spmd.layout import constrain, fsdp_axes, num_parts
 from research.parallel.weight_rules.derived_rules import Use
 from research.parallel.weight_rules.optimizer_sharding import placed_state
+
+OF_THE_UPDATE = {"gradient_norm", "parameter_norm", "learning_rate"}
+"""The metrics that are no means over examples."""
 
 
 class Learner(PlacedModel):
@@ -231,6 +243,64 @@ class Learner(PlacedModel):
         )
         return after, self.metrics(state.step, sums, *norms)
 
+    def begin(
+        self, state: TrainState, batch: Batch, number: jax.Array, changes_gradients: bool
+    ) -> Begun:
+        """Computes the gradient of replica `number`."""
+        key = jax.random.fold_in(self.key(state.step), number)
+        gradients, sums, buffers = self.gradients(state.parameters, state.buffers, batch, key)
+        return Begun((gradients, sums, buffers), sums.totals.loss, sums.totals.targets)
+
+    def finish(
+        self, state: TrainState, batch: Batch, number: jax.Array, begun: Begun, hooks: Hooks
+    ) -> tuple[TrainState, tuple[Sums, jax.Array]]:
+        """Returns a replica after its update, with its sums and the norm of its gradient."""
+        gradients, sums, buffers = jax.lax.optimization_barrier(begun.work)
+        gradients = hooks.on_gradients(gradients)
+        after, _ = self.apply_update(
+            state._replace(buffers=buffers),
+            gradients,
+            self.key(state.step),
+            change=hooks.on_updates,
+            with_norms=False,
+        )
+        return after, (sums, optax.tree.norm(gradients))
+
+    def of_replicas(self, before: TrainState, batch: Batch, replicas: OfReplicas) -> StepMetrics:
+        """Returns the metrics of a step, from the sums and the mean norms of all `replicas`."""
+        sums, gradient_norms = replicas.results
+        counted = None if self.skips else replicas.alive  # a skipped batch counts itself
+
+        def total(rows: jax.Array) -> jax.Array:
+            return jnp.sum(jnp.moveaxis(rows, 0, -1), axis=-1, where=counted)
+
+        gradient_norm = jnp.mean(gradient_norms, where=replicas.can_update)
+        parameter_norm = jnp.mean(jax.vmap(optax.tree.norm)(replicas.parameters))
+        metrics = self.metrics(
+            before.step, jax.tree.map(total, sums), gradient_norm, parameter_norm
+        )
+        if replicas.can_update is not None:
+            metrics["loss"] = jnp.where(jnp.any(replicas.can_update), metrics["loss"], jnp.nan)
+        return metrics
+
+    def beside_weights(self, state: TrainState, batch: Batch) -> Tree:
+        """Returns the second argument of `objective`."""
+        return state.buffers
+
+    def with_gradients(
+        self, state: TrainState, batch: Batch, gradients: Tree, sums: Sums, is_empty: jax.Array
+    ) -> tuple[TrainState, StepMetrics]:
+        """Is `update` with private `gradients`. The loss is private, so no optimizer gets it."""
+        after, norms = self.apply_update(state, gradients, self.key(state.step))
+        metrics = self.metrics(state.step, sums, *norms)
+        for name in metrics.keys() - OF_THE_UPDATE:  # an empty sample has no mean
+            metrics[name] = jnp.where(is_empty, jnp.nan, metrics[name])
+        return after, metrics
+
+    def with_metrics(self, results: StepMetrics, metrics: Callable[[], StepMetrics]) -> StepMetrics:
+        """Returns the `results` of an update with the `metrics` of its algorithm."""
+        return results | metrics()
+
     def gradients(
         self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array
     ) -> tuple[Tree, Sums, Tree]:
@@ -291,6 +361,11 @@ class Learner(PlacedModel):
     ) -> tuple[Sums, Tree]:
         division = Division(zero=3, stored=self.shards, sent=self.shards, shards=self.shards)
         return ModuleLoss(self, self.analysis, division).at_once(parameters, buffers, batch, train)
+
+    @property
+    def gathers_once(self) -> bool:
+        """Whether a step gathers its parameters once, as in stages 1 and 2 of ZeRO."""
+        return self.zero < 3
 
     def gathered(self, parameters: Tree, narrow: bool = False) -> Tree:
         """Returns the parameters for a gradient, which are whole over `fsdp` in stages 1 and 2 of
@@ -365,20 +440,6 @@ class Learner(PlacedModel):
         """Returns some `parameters` of a state with the shardings that they have in an update."""
         return _by_path(placed_like, parameters, self.shards) if self.zero == 1 else parameters
 
-    def apply(
-        self,
-        gradients: Tree,
-        state: Any,
-        loss: jax.Array | None = None,
-        optimizer: optax.GradientTransformation | None = None,
-        change: Callable[[Tree], Tree] = lambda updates: updates,
-    ) -> tuple[Tree, Tree, tuple[jax.Array, jax.Array]]:
-        """Returns the `parameters`, the `optimizer` and the norms of `apply_update`, without
-        `after_step`."""
-        before = TrainState(jnp.int32(0), state.parameters, {}, state.optimizer)
-        after, norms = self.apply_update(before, gradients, None, loss, optimizer, change)
-        return after.parameters, after.optimizer, norms
-
     def key(self, step: jax.Array) -> jax.Array:
         """Returns the random key of step `step` (from 0)."""
         seed = self.inputs.get("seed", self.seed, "uint32")
@@ -449,19 +510,19 @@ class Learner(PlacedModel):
 
     # The model ------------------------------------------------------------------------------------
 
-    def model(self, state: TrainState) -> Any:
-        """Returns the trained model: a function of inputs [batch, ...]."""
-        module = self.module(self.trained(state), state.buffers)
+    def model(self, parameters: Tree, buffers: Tree) -> Any:
+        """Returns the model with these arrays of a state: a function of inputs [batch, ...]."""
+        module = self.module(parameters, buffers)
         is_finished = isinstance(module, Model) and not module.takes_rewrites
         return module if is_finished else Predictor(module)
 
-    def parameters(self, state: TrainState) -> Tree:
-        """Returns the parameters of `state` in the layout of the model. Stacked layers are in
+    def parameters(self, parameters: Tree, buffers: Tree) -> Tree:
+        """Returns the `parameters` of a state in the layout of the model. Stacked layers are in
         order, even if the state stores them by pipeline round. Adapters are added to the frozen
         weights."""
         if jax.tree.leaves(self.frozen.abstract):
-            return merged(self.module(self.trained(state), state.buffers))
-        return self.structure.in_own_types(self.in_order(self.trained(state)))
+            return merged(self.module(parameters, buffers))
+        return self.structure.in_own_types(self.in_order(parameters))
 
     def trained(self, state: Any) -> Tree:
         """Returns the parameters to evaluate. They differ from those in `state` for schedule-free

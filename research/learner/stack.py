@@ -52,6 +52,28 @@ def stacked_sharding(sharding: NamedSharding) -> NamedSharding:
     return NamedSharding(sharding.mesh, PartitionSpec("replica", *sharding.spec))
 
 
+def model_at(stacked: Tree, number: jax.Array, shardings: Tree) -> Tree:
+    """Returns one of the `stacked` models [models, ...], with the `shardings` of a single one."""
+    # XLA turns a `take` over the sharded axis into an all-reduce of one model.
+    model = jax.tree.map(lambda rows: rows.take(number, axis=0, mode="clip"), stacked)
+    return jax.lax.with_sharding_constraint(model, shardings)
+
+
+def with_model_at(stacked: Tree, number: jax.Array, model: Tree) -> Tree:
+    """Returns the `stacked` models with a new `model` at this `number`, or with several."""
+    return jax.tree.map(lambda rows, new: rows.at[number].set(new), stacked, model)
+
+
+def zeros_of(function: Callable[..., Tree], *arguments: Tree) -> Tree:
+    """Returns zeros like the result of a call, which is only traced. They begin a sum."""
+    return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(function, *arguments))
+
+
+def with_leading_axis(sharding: NamedSharding) -> NamedSharding:
+    """Returns the sharding of arrays with another axis in front, which is not split."""
+    return NamedSharding(sharding.mesh, PartitionSpec(None, *sharding.spec))
+
+
 def _zero_after(results: Tree) -> jax.Array:
     """Returns 0, in a form that XLA can compute only after all `results`.
 

@@ -51,8 +51,27 @@ class Hooks(NamedTuple):
 
 NO_HOOKS = Hooks()
 
-LocalUpdate = Callable[[TrainState, Hooks], tuple[TrainState, Tree]]
-"""One update of one model on a batch, with its results: `Learner.update`, or a user's step."""
+
+class Begun(NamedTuple):
+    """The part of an update that a replica has computed by itself."""
+
+    work: Tree
+    """What the rest of the update needs."""
+    checked: Tree = ()
+    """Arrays beside the gradient that must be finite, or else the replica has failed."""
+    targets: jax.Array | None = None
+    """The number of targets over which the gradient is a mean (None: unknown)."""
+
+
+class OfReplicas(NamedTuple):
+    """What all replicas have after a step. Each array is [replicas, ...]."""
+
+    results: Tree
+    parameters: Tree
+    alive: jax.Array | None
+    """Whether each one has taken part in the exchanges (None: no replica is ever dropped)."""
+    can_update: jax.Array | None
+    """Whether its optimizer has had a finite gradient."""
 
 
 class Sums(NamedTuple):

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from research.algorithms import Functions
+from research.algorithms import Engine
 from research.base import Tree
 from research.base.durable_files import sync
 from research.base.file_status import exists, is_dir, is_file
@@ -340,7 +340,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     on_process_0(remove)
     if state is not None:
         with contextlib.closing(Checkpoints(folder.checkpoints, identity=folder.identity())) as new:
-            orders = run_setup.training.functions.single.orders
+            orders = run_setup.training.engine.single.orders
             new.save(step, state, Attachments(position, orders))
             new.wait()
     on_process_0(write)
@@ -371,7 +371,7 @@ def _has_clients_of(folder: RunFolder, data: Dataset) -> bool:
 
 
 def _has_other_state(run_setup: RunSetup, folder: RunFolder, saved: Experiment, step: int) -> bool:
-    experiment, abstract = run_setup.experiment, run_setup.training.functions.abstract_state
+    experiment, abstract = run_setup.experiment, run_setup.training.engine.abstract_state
     if (saved.adapter is None) != (experiment.adapter is None):
         raise UserError(
             "a branch cannot add or remove an --adapter: start a new run with "
@@ -387,7 +387,7 @@ def _has_other_state(run_setup: RunSetup, folder: RunFolder, saved: Experiment, 
         return False
     if (saved.model, saved.algorithm) != (experiment.model, experiment.algorithm):
         return True  # other widths or numbers of replicas may look like other rounds of layers
-    learner = run_setup.training.functions.single
+    learner = run_setup.training.engine.single
     return bool(Translation(stored, abstract, lambda: learner.descriptions).misfits)
 
 
@@ -396,35 +396,35 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
 
     Every model starts from the mean of the old ones. The algorithm's own state starts anew.
     """
-    training, functions = run_setup.training, run_setup.training.functions
-    like = functions.single.as_stored(functions.single.abstract_state)
-    before = old.functions.single.abstract_state
+    training, engine = run_setup.training, run_setup.training.engine
+    like = engine.single.as_stored(engine.single.abstract_state)
+    before = old.engine.single.abstract_state
 
-    orders = old.functions.single.orders
+    orders = old.engine.single.orders
 
     def translation(stored: Tree, wanted: Tree, is_module: bool = False) -> Translation:
         return Translation(
-            Weights.of(stored, orders, is_module), wanted, lambda: functions.single.descriptions
+            Weights.of(stored, orders, is_module), wanted, lambda: engine.single.descriptions
         )
 
-    is_one_model = not (old.functions.is_ensemble or functions.is_ensemble)
+    is_one_model = not (old.engine.is_ensemble or engine.is_ensemble)
     keeps_optimizer = (
         is_one_model
         and not (old.data.get("clients") or run_setup.data.num_clients)  # they have a server's
         and type(old.experiment.optimizer) is type(run_setup.experiment.optimizer)
         and not translation(before.optimizer, like.optimizer).misfits
-        and all(_has_optimizer(f, f.abstract_state) for f in (old.functions, functions))
+        and all(_has_optimizer(f, f.abstract_state) for f in (old.engine, engine))
     )
     with jax.set_mesh(old.mesh):
-        if old.functions.is_ensemble:
+        if old.engine.is_ensemble:
             inform("the parent is an ensemble, and this branch continues one of its members")
-            parameters = old.functions.parameters(old.state)
+            parameters = old.engine.parameters(old.state)
         else:
-            parameters = _mean(old.functions, old.state.parameters)
-        buffers = buffers_of(stored_modules(old.functions, old.state)[0])
+            parameters = _mean(old.engine, old.state.parameters)
+        buffers = buffers_of(stored_modules(old.engine, old.state)[0])
         weights = by_path(parameters) | by_path(buffers)
-        optimizer = _mean(old.functions, old.state.optimizer) if keeps_optimizer else None
-    theirs, models = _beside_optimizer(old.state), old.functions.copies or 1
+        optimizer = _mean(old.engine, old.state.optimizer) if keeps_optimizer else None
+    theirs, models = _beside_optimizer(old.state), old.engine.copies or 1
     has_moments = any(x.size > models for n, x in by_path(old.state).items() if n not in theirs)
     old.state = jax.tree.map_with_path(lambda path, _: theirs.get(leaf_name(path)), old.state)
     flatten = nnx.traversals.flatten_mapping
@@ -438,17 +438,17 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
         )
     with jax.set_mesh(run_setup.mesh):
         weights = translation(weights, wanted, is_module=True).read()
-        if functions.single.offload:
-            state = functions.init_in_pieces(weights)
+        if engine.single.offload:
+            state = training.programs.init_in_pieces(weights)
         else:
-            state = compile_on_all_processes(functions.init.lower(weights))(weights)
+            state = compile_on_all_processes(training.programs.init.lower(weights))(weights)
         state, weights = _at_step(state, old.step), {}
-        own = translation(theirs, _beside_optimizer(functions.abstract_state))
+        own = translation(theirs, _beside_optimizer(engine.abstract_state))
         is_same = type(old.experiment.algorithm) is type(run_setup.experiment.algorithm)
         if keeps_state := is_same and not is_new_data and not own.misfits:
             state = _with_leaves(state, _beside_optimizer(state), own.read())
         if optimizer is not None:
-            new = functions.abstract_state.optimizer
+            new = engine.abstract_state.optimizer
             state = _with_leaves(state, state.optimizer, new)  # frees the new moments
             optimizer = translation(optimizer, like.optimizer).read()
             copies = jax.jit(
@@ -473,15 +473,15 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     return state
 
 
-def _has_optimizer(functions: Functions, state: Any) -> bool:
+def _has_optimizer(engine: Engine, state: Any) -> bool:
     """Returns whether `state.optimizer` is that of the learner, once or for each model."""
-    single = functions.single.abstract_state.optimizer
+    single = engine.single.abstract_state.optimizer
     return by_path(getattr(state, "optimizer", None)).keys() == by_path(single).keys()
 
 
-def _mean(functions: Functions, tree: Tree) -> Tree:
+def _mean(engine: Engine, tree: Tree) -> Tree:
     """Returns the arrays of one model, if the state has several. Counters are equal in all."""
-    if functions.copies is None:
+    if engine.copies is None:
         return tree
     return jax.jit(
         lambda tree: jax.tree.map(

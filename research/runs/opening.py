@@ -448,7 +448,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     _ = setup.training.batches  # raises UserError if the data is too small
     if (place := setup.experiment.run.initialize_from) is not None:
         check_tokenizer(place, setup.data)
-        learner = setup.training.functions.single
+        learner = setup.training.engine.single
         check_initial_layers(setup.experiment, learner, setup.given_weights())
         model = setup.experiment.model
         if isinstance(model, ConvertedConfig) and is_hugging_face(place):

@@ -140,7 +140,7 @@ def train_side(options: argparse.Namespace) -> dict[str, Any]:
     setup = prepare(experiment)
     training = setup.training
     with jax.set_mesh(setup.mesh):
-        state, step, feed = training.functions.init(), training.compile(), training.feed(0)
+        state, step, feed = training.programs.init(), training.compile(), training.feed(0)
         half = options.steps // 2
         for number in range(options.steps):
             if number == half:

@@ -47,7 +47,7 @@ def main() -> None:
         training = prepare(
             replace(base, algorithm=replace(base.algorithm, **settings)), mesh
         ).training
-        step, feed, state = training.compile(), training.feed(0), training.functions.init()
+        step, feed, state = training.compile(), training.feed(0), training.programs.init()
 
         def block() -> tuple[list[float], list[float]]:
             nonlocal state

@@ -116,8 +116,10 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
     import jax
     import numpy as np
 
-    from research.algorithms.private.engine.base import Mechanism, PrivateFunctions
-    from research.algorithms.synchronous.synchronous import SynchronousFunctions
+    from research.algorithms.private.engine.base import private_engine
+    from research.algorithms.private.engine.mechanism import Mechanism, PrivateEngine
+    from research.algorithms.programs import Programs
+    from research.algorithms.synchronous.synchronous import SynchronousEngine
     from research.hosts.system.cpu import keep_freed_memory
     from research.learner import Learner
     from research.models import CNNConfig, Specification
@@ -134,9 +136,9 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
         CNNConfig("mcmahan"), Specification((28, 28, 1), 10), optimizer.build(1), schedule, mesh
     )
 
-    def private(norm_method: Any, noise: float) -> PrivateFunctions:
+    def private(norm_method: Any, noise: float) -> PrivateEngine:
         mechanism = Mechanism(Event(noise, 0.1), BATCH, BOUND, SimulatedKeys(0))
-        return PrivateFunctions(single, mechanism, BATCH // options.microbatch, norm_method)
+        return private_engine(single, mechanism, BATCH // options.microbatch, norm_method)
 
     generator = np.random.default_rng(0)
     rows = {
@@ -145,9 +147,10 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
     }
     weighted = rows | {"weights": np.ones(BATCH, np.float32)}
 
-    def after_a_step(functions: Any, batch: Any) -> dict[str, Any]:
+    def after_a_step(engine: Any, batch: Any) -> dict[str, Any]:
+        programs = Programs(engine)
         with jax.set_mesh(mesh):
-            state = functions.step(functions.init(), batch | functions.extra_inputs(0))[0]
+            state = programs.step(programs.init(), batch | engine.extra_inputs(0))[0]
         return dotted(jax.device_get(state.parameters))
 
     ghost, per_example = (
@@ -155,7 +158,7 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
     )
     with jax.set_mesh(mesh):
         start = dotted(jax.device_get(single.init().parameters))
-    plain = after_a_step(SynchronousFunctions(single), rows)
+    plain = after_a_step(SynchronousEngine(single), rows)
     np.savez(
         problem,
         **rows,
@@ -169,10 +172,11 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
 
     difference = distance(ghost, per_example) / distance(start, ghost)
 
-    def block(functions: Any, batch: Any) -> Block:
+    def block(engine: Any, batch: Any) -> Block:
+        programs = Programs(engine)
         with jax.set_mesh(mesh):
             on_device = jax.device_put(batch)
-            state = functions.init()
+            state = programs.init()
 
         def run() -> tuple[list[float], list[float]]:
             nonlocal state
@@ -180,7 +184,7 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
             for _ in range(options.steps):
                 began, began_cpu = time.perf_counter(), time.process_time()
                 with jax.set_mesh(mesh):
-                    state, metrics = functions.step(state, on_device | functions.extra_inputs(0))
+                    state, metrics = programs.step(state, on_device | engine.extra_inputs(0))
                     jax.block_until_ready(metrics)
                 wall.append(time.perf_counter() - began)
                 cpu.append(time.process_time() - began_cpu)
@@ -189,7 +193,7 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
         return run
 
     blocks = {
-        PLAIN: block(SynchronousFunctions(single), rows),
+        PLAIN: block(SynchronousEngine(single), rows),
         GHOST: block(private("ghost", 1.0), weighted),
         PER_EXAMPLE: block(private("per_example", 1.0), weighted),
     }

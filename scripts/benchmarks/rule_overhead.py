@@ -48,7 +48,7 @@ def main() -> None:
     }
     with jax.set_mesh(setup.mesh):
         blocks = {STEP: step_block(setup)}
-        shapes = setup.training.functions.abstract_state.parameters
+        shapes = setup.training.engine.abstract_state.parameters
         gradients = random_gradients(shapes)
         for name, exchange in exchanges.items():
             blocks[name] = exchange_block(exchange, replicas, gradients, options.steps)
@@ -135,7 +135,7 @@ def step_block(setup: Any) -> Block:
     import jax
 
     step, batch = setup.training.compile(), next(setup.training.feed(0))
-    state = setup.training.functions.init()
+    state = setup.training.programs.init()
 
     def train_step() -> None:
         nonlocal state

@@ -73,11 +73,11 @@ def load_and_export(folder: Path) -> None:
     run = Experiment(model=model).run
     data = TextConfig(__file__, context=16, batch=processes.count())
     setup = prepare(Experiment(model.config(), data, run=run, mesh=mesh, adapter=LoRA()))
-    functions = setup.training.functions
+    engine = setup.training.engine
     with jax.set_mesh(setup.mesh):
-        jax.block_until_ready(functions.single.frozen.values)
+        jax.block_until_ready(engine.single.frozen.values)
         loaded = peak()
-        parameters = unmerged(functions.model(functions.init()))
+        parameters = unmerged(engine.model(setup.training.programs.init()))
     huggingface.export(model.config(), setup.data.specification, parameters, folder / "export")
     print(json.dumps({"loading": loaded, "export": peak()}), flush=True)
 

@@ -122,7 +122,7 @@ def measure(size: int, steps: int, every: int | None) -> dict[str, Any]:
         training = SimpleNamespace(
             evaluate=lambda *_: {},
             extra_metrics=lambda *_: {},
-            functions=SimpleNamespace(
+            engine=SimpleNamespace(
                 metrics_before=lambda step, state: {},
                 stop_reason=lambda values: None,
                 step_warning=lambda values: None,

@@ -78,7 +78,7 @@ def timed(command: str, rates: list[str], seeds: list[str], steps: int) -> tuple
         subprocess.run(words, cwd=REPOSITORY, env=environment, check=True, stdout=subprocess.PIPE)
         seconds, files = time.perf_counter() - began, sorted(Path(folder).rglob("metrics.jsonl"))
         runs = [[*map(json.loads, file.read_text().splitlines())] for file in files]
-        return seconds, runs, len([*Path(folder, "xla").glob("jit__step-*-cache")])
+        return seconds, runs, len([*Path(folder, "xla").glob("jit_advance-*-cache")])
 
 
 def step_ratio(rounds: int) -> dict[str, float]:
@@ -90,7 +90,7 @@ def step_ratio(rounds: int) -> dict[str, float]:
     setup = research.prepare(research.Experiment.load(REPOSITORY / CONFIG).replace(SETTINGS))
     with jax.set_mesh(setup.mesh):
         training = setup.training
-        state, batch = training.functions.init(), next(training.feed(0))
+        state, batch = training.programs.init(), next(training.feed(0))
         sides: dict[Any, list[list[float]]] = {
             training.compile(): [],
             training.lower().compile(): [],

@@ -141,7 +141,7 @@ def test_a_random_mask_is_counted_with_the_key_of_its_loss():
         return (mask * w * batch[1]).sum() / mask.sum(), {"count": mask.sum()}
 
     stepper = stepper_of(loss, has_aux=True)
-    learner = stepper._training.functions.single
+    learner = stepper._training.engine.single
     with jax.set_mesh(learner.mesh):
         arrays = stepper.state.parameters, {}, dict(stepper.next_batch()), jax.random.key(1)
         totals = learner.jit(learner.gradients)(*arrays)[1].totals

@@ -27,7 +27,7 @@ def training_of(algorithm, **settings):
 
 def stated_bytes(training):
     with jax.set_mesh(training.setup.mesh):
-        return training.functions.extra_metrics(1, training.functions.init())["bytes_sent"]
+        return training.engine.extra_metrics(1, training.programs.init())["bytes_sent"]
 
 
 @pytest.mark.ci_cases("mean")
@@ -77,5 +77,5 @@ def shrink(module, context):
 
 def test_what_after_step_changes_is_sent():
     training = training_of(DiLoCo(), after_step=shrink, rate_factors={"output": 0})
-    frozen = SentPart.of(training.functions.single).frozen
+    frozen = SentPart.of(training.engine.single).frozen
     assert [*map(jax.tree_util.keystr, frozen)] == ["['output']['bias']"]

@@ -12,6 +12,7 @@ from jax._src import mesh as jax_mesh
 from research.experiment import Experiment, MeshConfig
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
+from tests.engines import programs_of
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 
@@ -31,8 +32,10 @@ def lowered(name, mesh, context, kind, monkeypatch):
     monkeypatch.setitem(vars(devices), "abstract_mesh", passing)
     with jax.set_mesh(devices):
         training = RunSetup(experiment, devices, data_for_shapes(experiment)).training
-        functions = training.functions
-        traced = functions.step._plain.trace(functions.abstract_state, training.abstract_batch())
+        engine = training.engine
+        traced = programs_of(engine).step._plain.trace(
+            engine.abstract_state, training.abstract_batch()
+        )
         return traced.lower(lowering_platforms=("tpu",)).as_text()
 
 

@@ -514,8 +514,8 @@ def refusal(d):
             setup = research.prepare(plain.replace(**placement(d, suffix)))
             training = setup.training
             with jax.set_mesh(setup.mesh):
-                state = training.functions.abstract_state
-                training.functions.step.eval_shape(state, training.abstract_batch())
+                state = training.engine.abstract_state
+                training.programs.step.eval_shape(state, training.abstract_batch())
     except UserError as error:
         return str(error)
     return ""

@@ -259,7 +259,7 @@ def judge(program):
             losses.append(stepper.step()["loss"])
         found = variables(stepper.module)
         replaced = sorted(
-            {note.text for note in stepper._training.functions.single.notes if note.is_replaced}
+            {note.text for note in stepper._training.engine.single.notes if note.is_replaced}
         )
     except UserError as error:
         is_crash = "fails" in str(error) or "Error" in str(error)

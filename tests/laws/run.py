@@ -58,14 +58,14 @@ class Run:
         )
         self.setup = prepare(experiment, mesh.build(jax.devices("cpu")[: mesh.named_devices]))
         self.mesh, self.training = self.setup.mesh, self.setup.training
-        self.functions: Any = self.training.functions
+        self.engine: Any = self.training.engine
         self.state: Any = None
         """The state after the last step, on the devices."""
 
     def init(self) -> Any:
         """Returns the initial state, in NumPy."""
         with jax.set_mesh(self.mesh):
-            return jax.device_get(self.functions.init())
+            return jax.device_get(self.training.programs.init())
 
     def trace(self, initial: Any, steps: int = 4, first: int = 0) -> list[Step]:
         """Returns the loss of every step from the state `initial` on, and the state after it.
@@ -77,13 +77,13 @@ class Run:
         trace = []
         with jax.set_mesh(self.mesh), contextlib.closing(self.training.feed(first)) as feed:  # type: ignore[type-var]
             step = self.training.compile()
-            state = jax.device_put(initial, self.functions.shardings)
+            state = jax.device_put(initial, self.engine.shardings)
             for _ in range(steps):
                 state, metrics = step(state, next(feed))
                 trace.append(Step(float(metrics["loss"]), jax.device_get(state)))
                 if self.case.kinked:
                     buffers = state.buffers
-                    state = jax.device_put(initial, self.functions.shardings)
+                    state = jax.device_put(initial, self.engine.shardings)
             self.state = state._replace(buffers=buffers) if self.case.kinked else state
         return trace
 

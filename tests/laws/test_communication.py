@@ -41,7 +41,7 @@ def only(rows: dict[str, Row], name: str) -> dict[str, Row]:
 def assert_sends_what_is_stated(run: Run) -> None:
     """In number, type and parties; and whether in every step, or in some."""
     stated: Sent = Counter()
-    for when, messages in run.functions.scheduled_messages():
+    for when, messages in run.engine.scheduled_messages():
         sometimes = not all(when(step) for step in range(100))
         for message in messages:
             if message.elements > 1 or message.kind not in SCALARS:
@@ -77,7 +77,7 @@ def test_the_bytes_over_replica_are_stated(row: Row, place: str) -> None:
     that no step reads, and that is not sent."""
     run = row.run(place, SGD())
     experiment = run.setup.experiment
-    step = Step.of(run.functions, experiment.model, experiment.data.batch, experiment.pipeline)
+    step = Step.of(run.engine, experiment.model, experiment.data.batch, experiment.pipeline)
     sent, stated = Counter[str](), Counter[str]()
     for message in traffic(collectives(run.program(), step.mesh), expected(step)):
         if "replica" in message.axes:
@@ -106,8 +106,8 @@ def test_a_prediction_of_an_ensemble_is_one_message(row: Row, place: str, shared
     run = shared_run
     with jax.set_mesh(run.mesh):
         batch = next(run.training.evaluation_batches(run.setup.data.validation))
-        for function in (run.functions.evaluate, run.functions.predict):
-            text = function.lower(run.functions.abstract_state, batch).compile().as_text()
+        for function in (run.training.programs.evaluate, run.training.programs.of("predict")):
+            text = function.lower(run.engine.abstract_state, batch).compile().as_text()
             kinds = [visit.instruction.opcode for visit, _ in over_replica(str(text), run.mesh)]
             assert kinds == ["all-gather"]
 
@@ -147,7 +147,7 @@ def test_the_arrays_that_a_simulated_server_sends(name: str) -> None:
     """However many workers there are."""
     row = ASYNCHRONOUS[name]
     run = Run(SMALL[row.case], MeshConfig(replica=4), replace(row.algorithm, workers=8))
-    parameters = sum(leaf.size for leaf in jax.tree.leaves(run.functions.abstract_state.parameters))
+    parameters = sum(leaf.size for leaf in jax.tree.leaves(run.engine.abstract_state.parameters))
     wanted = {("all-reduce", "float32", 4, False): COPIES.get(name, 2) * parameters}
     assert sent_over_replica(run.program(), run.mesh) == wanted
 
@@ -155,7 +155,7 @@ def test_the_arrays_that_a_simulated_server_sends(name: str) -> None:
 @pytest.mark.exhaustive
 def test_a_snapshot_ensemble_sends_parameters_and_gradients_of_one_member() -> None:
     run = Run(SMALL["table"], MeshConfig(replica=4), ENSEMBLES["snapshot-ensemble"].algorithm)
-    parameters = jax.tree.leaves(run.functions.single.abstract_state.parameters)
+    parameters = jax.tree.leaves(run.engine.single.abstract_state.parameters)
     wanted = {("all-reduce", "float32", 4, False): 2 * sum(leaf.size for leaf in parameters)}
     assert sent_over_replica(run.program(), run.mesh) == wanted
 
@@ -166,8 +166,8 @@ def test_the_bytes_that_are_logged_are_those_of_the_model() -> None:
     algorithm = PostLocalSGD(replicas=4, period=3, first_local_step=2)
     run = Run(MODELS["mlp"], MeshConfig(replica=2, data=1, fsdp=2), algorithm)
     with jax.set_mesh(run.mesh):
-        state = run.functions.init()
-        one = sum(leaf.size for leaf in jax.tree.leaves(run.functions.parameters(state)))
+        state = run.training.programs.init()
+        one = sum(leaf.size for leaf in jax.tree.leaves(run.engine.parameters(state)))
         logged = [run.training.extra_metrics(step, state) for step in range(1, 10)]
     whole = 4 * one * 2 * 3 / 4
     # Gradients in steps 1 and 2, parameters after 5 and 8: of 4 replicas, wherever they are.

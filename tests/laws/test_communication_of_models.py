@@ -67,7 +67,7 @@ def of_row(name: str) -> tuple[list[Any], Step]:
         case = case.with_model(max_logits=80)
     pipeline = PipelineConfig(schedule or "1f1b", skip_idle="lockstep" not in name)
     run = Run(case, mesh, microbatches=microbatches, pipeline=pipeline)
-    step = Step.of(run.functions, case.model, case.data.batch, pipeline)
+    step = Step.of(run.engine, case.model, case.data.batch, pipeline)
     return collectives(run.program(), step.mesh), step
 
 
@@ -100,7 +100,7 @@ def test_the_compiled_step_sends_what_theory_states(name: str) -> None:
 @pytest.mark.exhaustive
 def test_fully_sharded_is_gathers_and_scatters_and_nothing_else_of_that_size() -> None:
     found, step = of_row("fsdp8-recomputed")
-    leaves = jax.tree.leaves(step.functions.abstract_state.parameters)
+    leaves = jax.tree.leaves(step.engine.abstract_state.parameters)
     whole = 4 * sum(leaf.size for leaf in leaves if "fsdp" in str(leaf.sharding.spec))
     large = [each for each in found if each.payload > 1024]  # more than two norms
     assert {each.kind for each in large} == {"all-gather", "reduce-scatter"}

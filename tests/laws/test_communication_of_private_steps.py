@@ -45,11 +45,11 @@ def test_a_private_step_sends_what_the_plain_one_sends(name: str) -> None:
     run = Run(MODELS[where.model], where.mesh, where.algorithm)
     found = sent(run)
     if where.mesh.data > 1:
-        assert run.functions.microbatches > 1
+        assert run.engine.microbatches > 1
         [gradients] = [each for each in found if each.payload > 64]
         assert (gradients.kind, gradients.axes, gradients.calls) == ("all-reduce", ("data",), 1)
         assert gradients.is_certain and not gradients.branches
-        whole = bytes_per_device(run.functions.abstract_state.parameters)
+        whole = bytes_per_device(run.engine.abstract_state.parameters)
         assert whole <= gradients.payload <= whole + 64
         return
     ours, plain = Counter[Any](), Counter[Any]()
@@ -73,5 +73,5 @@ def test_a_private_round_sends_what_clients_do_and_no_noise() -> None:
     run = Run(SMALL["clients"], MeshConfig(replica=2), algorithm)
     found = sent(run)
     assert {(each.kind, each.axes) for each in found} == {("all-reduce", ("replica",))}
-    parameters = bytes_per_device(run.functions.abstract_state.parameters)
+    parameters = bytes_per_device(run.engine.abstract_state.parameters)
     assert parameters <= sum(each.payload * each.calls for each in found) <= parameters + 64

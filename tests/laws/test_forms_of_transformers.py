@@ -77,7 +77,7 @@ def test_sequence_parallelism_computes_the_same(name: str, place: str) -> None:
 def test_padding_of_chunks_does_not_count() -> None:
     case = SMALL["text"].with_data(context=17, batch=1)
     whole, run = on_one_device(case), Run(case.with_model(max_logits=FEW_LOGITS))
-    assert run.functions.single.loss_chunks(1) == 4
+    assert run.engine.single.loss_chunks(1) == 4
     assert_equal_traces(run.trace(whole.initial), whole.trace)
     assert run.totals() == pytest.approx(whole.totals, rel=RELATIVE)
 
@@ -101,7 +101,7 @@ def test_chunks_save_memory_and_repeat_no_matmul() -> None:
 def test_a_form_sends_what_theory_states(form: dict[str, object], place: str) -> None:
     case = deep("llama").with_model(hidden=256, **form)
     run = run_on(case, place)
-    step = Step.of(run.functions, case.model, case.data.batch, PipelineConfig())
+    step = Step.of(run.engine, case.model, case.data.batch, PipelineConfig())
     assert_as_stated(list(traffic(collectives(run.program(), step.mesh), expected(step))))
 
 

@@ -274,7 +274,7 @@ def drawn_run(model, options):
     setup = research.prepare(experiment_of(model, optimizer=optimizer).replace(settings))
     with jax.set_mesh(setup.mesh):
         compiled = setup.training.lower().compile()
-    weights = setup.training.functions.abstract_state.parameters
+    weights = setup.training.engine.abstract_state.parameters
     return entries_on_a_device(weights), bytes_by_axis(compiled, setup.mesh)
 
 

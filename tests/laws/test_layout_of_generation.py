@@ -20,8 +20,8 @@ def text(name: str, mesh: str | None) -> np.ndarray:
     `mesh`, one device writes them."""
     run = Run(MODELS[name], MESHES[mesh] if mesh else None)
     with jax.set_mesh(run.mesh):
-        state = run.functions.init()
-        generator = Generator(run.functions.model, run.functions.jit)
+        state = run.training.programs.init()
+        generator = Generator(run.engine.model, run.engine.single.jit)
         keys = keys_of_texts(jax.random.key(0), len(PROMPTS))
         new = generator.sliding_pieces(state, PROMPTS, 24, (16, 16), keys, Decoding(Sampling(1.0)))
         return np.concatenate(list(new), axis=1)

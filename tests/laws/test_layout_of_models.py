@@ -187,7 +187,7 @@ def assert_pipeline_learns(case: Case, chosen: Pipeline) -> None:
     for leaf, other in zip(*map(jax.tree.leaves, (initial, expected.initial)), strict=True):
         np.testing.assert_allclose(leaf.reshape(other.shape), other, rtol=1e-6, atol=1e-9)
     trace = run.trace(initial, len(expected.trace))
-    rounds = run.functions.to_pipeline_layout
+    rounds = run.engine.single.to_pipeline_layout
     in_rounds = [
         Step(step.loss, step.state._replace(optimizer=(rounds(step.gradients),)))
         for step in expected.trace
@@ -246,8 +246,10 @@ def test_a_traced_step_keeps_the_shapes_of_its_state(name: str, place: str) -> N
         mesh, config, microbatches = PIPELINES[place]
         run = Run(deep(name), mesh, microbatches=microbatches, pipeline=config)
     with jax.set_mesh(run.mesh):
-        before = run.functions.abstract_state
-        after, metrics = jax.eval_shape(run.functions.step, before, run.training.abstract_batch())
+        before = run.engine.abstract_state
+        after, metrics = jax.eval_shape(
+            run.training.programs.step, before, run.training.abstract_batch()
+        )
     same = jax.tree.map(lambda a, b: (a.shape, a.dtype) == (b.shape, b.dtype), after, before)
     assert jax.tree.all(same), same
     assert metrics["loss"].shape == ()

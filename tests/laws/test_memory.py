@@ -80,8 +80,8 @@ SHARES = {"own-replica": 1 / 4, "ours-expert": (4 / 2 + 16 / 8) / 20, "ours-cont
 """A device's share of a model, if it is not an eighth. `expert` does not split the attention."""
 EXCEPTIONS = {
     # Programs of XLA for CPUs that are known to break the law.
-    "own-fsdp": ("jit(_step)", "jit(_evaluate)"),  # they hold all layers of a plain list
-    "ours-mixed": ("jit(_initial)",),  # for GPUs, this program needs nothing beside the state
+    "own-fsdp": ("jit(advance)", "jit(totals)"),  # they hold all layers of a plain list
+    "ours-mixed": ("jit(initial)",),  # for GPUs, this program needs nothing beside the state
 }
 
 
@@ -121,8 +121,8 @@ def diagnose(run):
         ("inputs", "targets"), np.zeros((8, loaded.experiment.data.context), np.int32)
     )
     with jax.set_mesh(loaded.mesh):
-        probe = Probe(loaded.functions)
-        calls, _ = probe._watch_training(loaded.state, batch, loaded.functions.plain_batches)
+        probe = Probe(loaded.engine)
+        calls, _ = probe._watch_training(loaded.state, batch, loaded.engine.plain_batches)
         assert len(calls) > 3 * LAYERS
 
 
@@ -198,7 +198,7 @@ def test_the_initialization_of_stages_with_zero_1_gathers_no_stack():
     settings = on("tower", stage=4, fsdp=2) | {"zero": 1, "microbatches": 4}
     setup = research.prepare(research.Experiment(Wide(), data).replace(settings))
     with jax.set_mesh(setup.mesh):
-        learner = setup.training.functions.single
+        learner = setup.training.engine.single
         start = learner.jit(lambda: learner.start()[0], out_shardings=learner.shardings.parameters)
         assert f"f32[{LAYERS},16,64]" not in start.lower().compile().as_text()
 
@@ -234,4 +234,4 @@ def test_scoring_needs_no_more_memory_than_a_step_with_microbatches(tmp_path):
     with peaks() as found:
         model = research.harness_model(research.train(experiment, directory=tmp_path / "run"))
         model.loglikelihood(64 * [instance.Instance("loglikelihood", {}, ("abc" * 9, "a"), 0)])
-    assert 0 < found["jit(score)"] <= found["jit(_step)"]
+    assert 0 < found["jit(score)"] <= found["jit(advance)"]

@@ -142,7 +142,7 @@ def assert_updates_of(expected, optimizer, layout):
     """Compares two updates of `optimizer` with those of optax's `expected`. Returns its state."""
     form, settings = LAYOUTS[layout]
     setup = research.prepare(BASE.replace(model=Model(form), optimizer=optimizer).replace(settings))
-    learner, gradient = setup.training.functions.single, partial(jax.tree.map, jnp.cos)
+    learner, gradient = setup.training.engine.single, partial(jax.tree.map, jnp.cos)
 
     def update(state):
         return learner.apply_update(state, gradient(state.parameters), None, jnp.float32(1))[0]
@@ -252,7 +252,7 @@ def test_a_schedule_free_optimizer_evaluates_the_average_of_only_its_layers():
     settings = {"learning_rate": 0.1, "schedule": "constant", "clip": None}
     optimizer = research.Optax(name="schedule_free_adamw", rate_factors={"layers/1": 0}, **settings)
     setup = research.prepare(BASE.replace(SCAN, optimizer=optimizer))
-    learner, plain = setup.training.functions.single, optax.contrib.schedule_free_adamw(0.1)
+    learner, plain = setup.training.engine.single, optax.contrib.schedule_free_adamw(0.1)
 
     def evaluated(state):
         w = y = learner.in_order(state.parameters)
@@ -263,7 +263,7 @@ def test_a_schedule_free_optimizer_evaluates_the_average_of_only_its_layers():
             y = optax.apply_updates(y, updates)
         x = optax.contrib.schedule_free_eval_params(theirs, y)
         x["layers"][1] = w["layers"][1]
-        return learner.parameters(state), x
+        return learner.parameters(learner.trained(state), state.buffers), x
 
     with jax.set_mesh(setup.mesh):
         found, expected = jax.jit(evaluated)(learner.init())
@@ -361,7 +361,7 @@ def test_personal_layers_that_divide_a_stack_are_refused():
 def test_the_summary_has_the_names_of_the_module():
     optimizer = SGD(rate_factors={"layers/2": 0})
     setup = research.prepare(BASE.replace(SCAN, model=Model("slice"), optimizer=optimizer))
-    lines = findings(setup.training.functions.single)
+    lines = findings(setup.training.engine.single)
     assert lines["frozen"] == f"{WIDTH**2 + WIDTH} parameters: layers/2/bias, layers/2/kernel"
     assert lines["blocks"] == "4 blocks of layers[1:5] run in a scan"
 

@@ -1,6 +1,6 @@
 """No module outside of an algorithm's own folder knows that the algorithm exists.
 
-An `if` about an algorithm belongs into `Algorithm`, `Training` or `Functions`, as an attribute or a
+An `if` about an algorithm belongs into `Algorithm`, `Training` or `Engine`, as an attribute or a
 method with a default. So no other module imports an algorithm's class, or compares with its name.
 """
 

@@ -182,7 +182,7 @@ def test_the_memory_law_catches_an_initialization_of_whole_stacks(plant, tmp_pat
         return jax.lax.optimization_barrier(jax.lax.with_sharding_constraint(arrays, jax.P()))
 
     plant(learner.Learner, "start", gathered)
-    with pytest.raises(AssertionError, match=r"'start', 'jit\(_initial\)'"):
+    with pytest.raises(AssertionError, match=r"'start', 'jit\(initial\)'"):
         test_memory.assert_within_the_limit("own-stage", phases)
 
 

@@ -26,6 +26,7 @@ from research.models.wrapping import any_module
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.results.sample import read_tokenizer, sample
+from tests.engines import programs_of
 from tests.flax_models import plain
 from tests.laws.flax_table import RATE, TABLE, experiment
 from tests.laws.run import largest_error
@@ -80,13 +81,13 @@ def plain_results(name, specification, state, batch, fixed_noise):
 @pytest.mark.parametrize("name", TABLE)
 def test_a_step_and_a_prediction_equal_those_of_plain_flax(name, fixed_noise):
     setup = on_one_device(experiment(name))
-    functions, batch = setup.training.functions, setup.training.batches.rows(0, range(8))
+    engine, batch = setup.training.engine, setup.training.batches.rows(0, range(8))
     with jax.set_mesh(setup.mesh):
-        before = jax.device_get(functions.init())
+        before = jax.device_get(programs_of(engine).init())
         fixed_noise()
-        after, metrics = functions.step(before, batch)
+        after, metrics = programs_of(engine).step(before, batch)
         fixed_noise()
-        outputs = functions.jit(lambda state, x: functions.model(state)(x))(after, batch["inputs"])
+        outputs = engine.single.jit(lambda state, x: engine.model(state)(x))(after, batch["inputs"])
     loss, gradients, *expected = plain_results(
         name, setup.data.specification, before, batch, fixed_noise
     )
@@ -185,7 +186,7 @@ REFUSED = {
 def constants(name):
     setup = on_one_device(experiment(name))
     with jax.set_mesh(setup.mesh):
-        return jax.device_get(setup.training.functions.init().buffers)
+        return jax.device_get(setup.training.programs.init().buffers)
 
 
 IN_CI = {("tagger", "private")}
@@ -212,12 +213,12 @@ def test_a_family_refuses_a_model(name, family):
 @pytest.mark.parametrize(("name", "family"), [pair for pair in PAIRS if pair not in IN_CI])
 def test_a_step_keeps_the_shapes_of_the_state_in_every_family(name, family):
     setup = on_one_device(experiment(name, algorithm=FAMILIES[family]))
-    functions = setup.training.functions
+    engine = setup.training.engine
     with jax.set_mesh(setup.mesh):
-        after, _ = functions.step.eval_shape(
-            functions.abstract_state, setup.training.abstract_batch()
+        after, _ = programs_of(engine).step.eval_shape(
+            engine.abstract_state, setup.training.abstract_batch()
         )
-    assert without_shardings(after) == without_shardings(functions.abstract_state)
+    assert without_shardings(after) == without_shardings(engine.abstract_state)
 
 
 @pytest.mark.exhaustive
@@ -229,7 +230,7 @@ def test_a_model_learns_in_every_family(name, family):
     setup = on_one_device(experiment(name, algorithm=FAMILIES[family]))
     training = setup.training
     with jax.set_mesh(setup.mesh):
-        state, feed = training.functions.init(), training.feed(0)
+        state, feed = training.programs.init(), training.feed(0)
         before = training.evaluate(state, "validation")["loss"]
         state, metrics = training.compile()(state, next(feed))
         feed.close()

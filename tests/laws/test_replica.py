@@ -37,7 +37,7 @@ def test_a_schedule_changes_nothing(row: Row) -> None:
     assert max(losses) - min(losses) > 1e-3  # training changed something
 
     on_half = MeshConfig(replica=MODELS // 2)
-    per_device = Run(case, on_half, algorithm).functions.models_per_device
+    per_device = Run(case, on_half, algorithm).engine.models_per_device
     schedules = algorithm.schedules(per_device)
     assert {"scan", "vmap"} <= set(schedules)
     for name, scheduled in schedules.items():

@@ -88,8 +88,8 @@ def private_run(where: Place) -> tuple[Run, Callable[[Batch], np.ndarray]]:
 
 def with_clipped_sum(run: Run) -> tuple[Run, Callable[[Batch], np.ndarray]]:
     with jax.set_mesh(run.mesh):
-        state = run.functions.init()
-    compiled, key = jax.jit(run.functions.clipped_sum), jax.random.key(1)
+        state = run.training.programs.init()
+    compiled, key = jax.jit(run.engine.clipped_sum), jax.random.key(1)
 
     def clipped_sum(rows: Batch) -> np.ndarray:
         with jax.set_mesh(run.mesh):
@@ -219,10 +219,10 @@ def test_one_client_changes_a_round_by_no_more_than_the_bound(mesh: MeshConfig) 
 
     def update(rows: Batch) -> np.ndarray:
         with jax.set_mesh(run.mesh):
-            state = run.functions.init()
+            state = run.training.programs.init()
             before = flat(state.parameters)
-            batch = layout.place(packed(rows, devices)) | run.functions.extra_inputs(0)
-            after, _ = run.functions.step(state, batch)
+            batch = layout.place(packed(rows, devices)) | run.engine.extra_inputs(0)
+            after, _ = run.training.programs.step(state, batch)
             return expected * (flat(after.parameters) - before)
 
     whole = update(rows)

@@ -34,6 +34,7 @@ from research.data.texts.chat import ChatConfig
 from research.data.tokenizers.tokenizer import write_tokenizer
 from research.experiment import Experiment, LinearConfig, RunConfig
 from research.runs.preparation.prepare import prepare
+from tests.engines import programs_of
 from tests.releases.stored import without_preparation
 
 C = 1e-3  # below the norm of every gradient
@@ -217,14 +218,14 @@ def movements(kind, folder, algorithm=PRIVATE, rows=COUNT + 28):
     """Returns the first run, and how far added, removed and changed units move its sum, in C."""
     usual = list(range(COUNT))
     first = prepared(kind, folder / "usual", usual, algorithm)
-    functions = first.training.functions
+    engine = first.training.engine
     with jax.set_mesh(first.mesh):
-        state, compiled = functions.init(), jax.jit(functions.clipped_sum)
+        state, compiled = programs_of(engine).init(), jax.jit(engine.clipped_sum)
 
     def clipped_sum(run):
         assert run.data.specification == first.data.specification, "a shape has changed"
         source = run.data.train
-        size = -(-rows // functions.microbatches) * functions.microbatches
+        size = -(-rows // engine.microbatches) * engine.microbatches
         batches = PRIVATE.batches(source, run.training.account.event, size, 1, run.keys)
         batches.indexes = lambda step: np.arange(len(source))
         with jax.set_mesh(first.mesh):

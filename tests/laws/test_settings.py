@@ -10,6 +10,7 @@ import pytest
 
 import research
 from research.algorithms import ALGORITHMS, Algorithm
+from tests.engines import programs_of
 from tests.laws.algorithms import ROWS
 from tests.laws.run import Run
 
@@ -33,14 +34,16 @@ def recording(algorithm: Algorithm, read: set[str]) -> Algorithm:
 
 def trace_step(run: Run) -> None:
     """Goes through a step as JAX sees it, and compiles nothing."""
-    functions = run.functions
+    engine = run.engine
     with jax.set_mesh(run.mesh):
-        jax.eval_shape(functions.step, functions.abstract_state, run.training.abstract_batch())
+        jax.eval_shape(
+            programs_of(engine).step, engine.abstract_state, run.training.abstract_batch()
+        )
 
 
 def evaluate(run: Run) -> None:
     with jax.set_mesh(run.mesh):
-        run.training.evaluate(run.functions.init(), "validation", limit=1)
+        run.training.evaluate(run.training.programs.init(), "validation", limit=1)
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)

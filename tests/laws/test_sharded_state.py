@@ -17,8 +17,8 @@ def test_fsdp_holds_an_eighth_of_every_large_array_from_the_start() -> None:
     """Initialization is created sharded: neither its result nor any value inside it is whole."""
     run = Run(MODELS["gpt2"], FSDP)
     with jax.set_mesh(run.mesh):
-        compiled = run.functions.init.lower().compile()
-        state = run.functions.init()
+        compiled = run.training.programs.init.lower().compile()
+        state = run.training.programs.init()
     large = [leaf for leaf in jax.tree.leaves(state) if leaf.size >= LARGE]
     assert len(large) > 12  # parameters, and two of the optimizer's arrays for each
     for leaf in large:

@@ -223,9 +223,7 @@ def test_an_optimizer_ignores_the_order_and_the_padding(name):
         stepper = research.Stepper(experiment, **settings)
         found.append([*map([stepper.step() for _ in range(3)][-1].get, ("loss", "parameter_norm"))])
         assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(stepper.state))
-    assert research.prepare(
-        experiment.replace(**LAYOUTS["both"][1])
-    ).training.functions.single.order
+    assert research.prepare(experiment.replace(**LAYOUTS["both"][1])).training.engine.single.order
     assert found[0] == pytest.approx(found[1], rel=RELATIVE)
 
 
@@ -239,7 +237,7 @@ def test_an_optimizer_ignores_the_order_and_the_padding(name):
 )
 def test_code_that_may_read_the_rows_gets_them_in_order(change):
     setup = research.prepare(BASE.replace(**LAYOUTS["uneven"][1]).replace(**change))
-    kernel = setup.training.functions.single.abstract_state.parameters["layers"]["linear"]["kernel"]
+    kernel = setup.training.engine.single.abstract_state.parameters["layers"]["linear"]["kernel"]
     assert kernel.shape == (5, WIDTH, WIDTH)
 
 

@@ -231,7 +231,7 @@ def updated(optimizer, **settings):
     if callable(optimizer):
         optimizer = OwnOptimizer(function=optimizer, microbatches=2)
     setup = research.prepare(BASE.replace(optimizer=optimizer, **settings))
-    learner = setup.training.functions.single
+    learner = setup.training.engine.single
 
     def update(state):
         gradients = jax.tree.map(lambda w: jnp.exp(3 * w), state.parameters)

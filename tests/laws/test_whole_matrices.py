@@ -96,9 +96,7 @@ def test_every_replica_has_its_own_matrices() -> None:
 @pytest.mark.parametrize(("name", "place"), ROWS)
 def test_a_step_sends_what_theory_states(name: str, place: str) -> None:
     here = run(name, PLACES[place])
-    step = Step.of(
-        here.functions, here.case.model, here.case.data.batch, pipeline_of(PLACES[place])
-    )
+    step = Step.of(here.engine, here.case.model, here.case.data.batch, pipeline_of(PLACES[place]))
     found = collectives(here.trained_program(), step.mesh)
     assert sum(row.wire for row in expected_of_matrices(step)) > 1e4
     assert_as_stated(list(traffic(found, expected(step))))
@@ -109,10 +107,10 @@ def test_a_run_continues_bit_for_bit_with_the_matrices_of_its_owners(tmp_path: P
     whole = before.trace(before.init(), 4)
     with jax.set_mesh(before.mesh):
         checkpoints = Checkpoints(tmp_path / "checkpoints")
-        checkpoints.save(2, jax.device_put(whole[1].state, before.functions.shardings))
+        checkpoints.save(2, jax.device_put(whole[1].state, before.engine.shardings))
         checkpoints.wait()
     with jax.set_mesh(after.mesh):
-        _, restored = checkpoints.restore(after.functions.abstract_state)
+        _, restored = checkpoints.restore(after.engine.abstract_state)
         checkpoints.close()
     left = restored.optimizer[1].inner_states["matrix"].inner_state[0].at_owners.left
     assert left["blocks"]["mlp"]["up"]["kernel"].sharding.spec[0] == ("fsdp", "tensor")

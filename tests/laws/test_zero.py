@@ -73,7 +73,7 @@ EXPERIMENT = research.Experiment(model=research.MLPConfig(widths=(256, 256)), da
 
 def messages(run):
     experiment = run.setup.experiment
-    step = Step.of(run.functions, experiment.model, experiment.data.batch, experiment.pipeline)
+    step = Step.of(run.engine, experiment.model, experiment.data.batch, experiment.pipeline)
     return list(traffic(collectives(run.program(), step.mesh), expected(step)))
 
 
@@ -159,8 +159,8 @@ def test_the_memory_is_that_of_the_documentation(zero, microbatches, whole, shar
 
 
 def test_stage_1_stores_whole_parameters_and_a_part_of_the_optimizer():
-    state = Run(CASES["own"], FSDP, zero=1).functions.abstract_state
-    whole = Run(CASES["own"]).functions.abstract_state
+    state = Run(CASES["own"], FSDP, zero=1).engine.abstract_state
+    whole = Run(CASES["own"]).engine.abstract_state
     assert bytes_per_device(state.parameters) == bytes_per_device(whole.parameters)
     assert bytes_per_device(state.optimizer) < 0.26 * bytes_per_device(whole.optimizer)
 
@@ -169,7 +169,7 @@ def test_stage_1_stores_whole_parameters_and_a_part_of_the_optimizer():
 def test_stage_1_rounds_only_the_parameters_that_the_model_would_round():
     case = Case(Built(Mixed), IMAGES)
     run, plain = Run(case, FSDP, zero=1), Run(case, MeshConfig(data=4))
-    stored = jax.tree.leaves_with_path(run.functions.abstract_state.parameters)
+    stored = jax.tree.leaves_with_path(run.engine.abstract_state.parameters)
     assert {path[0].key for path, leaf in stored if "fsdp" in leaf.sharding.spec} == {"up", "stack"}
     initial = plain.init()
     (step,), (expected,) = run.trace(initial, steps=1), plain.trace(initial, steps=1)
@@ -220,7 +220,7 @@ def test_gpus_gather_all_matrices_of_a_llama_in_bfloat16():
     with compiling_for("h100:8") as devices:
         run = RunSetup(experiment, mesh.build(devices), data_for_shapes(experiment))
         with jax.set_mesh(run.mesh):
-            sent = run.training.functions.single.sent_shards
+            sent = run.training.engine.single.sent_shards
     kernels = [x for path, x in jax.tree.leaves_with_path(sent) if path[-1].key == "kernel"]
     assert [kernel.dtype for kernel in kernels] == [jnp.bfloat16] * 7
 
@@ -335,7 +335,7 @@ def test_context_can_shard_the_state_as_fsdp_does(mesh, zero, microbatches):
     run = Run(CASES["text"], mesh, microbatches=microbatches, zero=zero, shard_over_context=True)
     alone = on_one_device(CASES["text"])
     assert_equal_traces(run.trace(alone.initial), alone.trace)
-    assert run.functions.single.zero == zero
+    assert run.engine.single.zero == zero
     moments = [moment for moment in jax.tree.leaves(run.state.optimizer) if moment.ndim > 2]
     parts = {moment.size // moment.addressable_shards[0].data.size for moment in moments}
     assert parts == {mesh.fsdp * mesh.context * mesh.tensor}

@@ -29,11 +29,11 @@ class Fit:
         experiment = Experiment(model, data, run=RunConfig(steps=10), mesh=mesh, **parts)
         self.setup = prepare(experiment, mesh.build(jax.devices()[: mesh.named_devices]))
         self.training = self.setup.training
-        self.learner, self.losses, self.metrics = self.training.functions.single, [], []
+        self.learner, self.losses, self.metrics = self.training.engine.single, [], []
         if not steps:
             return
         with jax.set_mesh(self.setup.mesh):
-            self.state, feed = self.training.functions.init(), self.training.feed(0)
+            self.state, feed = self.training.programs.init(), self.training.feed(0)
             self.initial = jax.device_get(self.state)
             for _ in range(steps):
                 self.state, metrics = self.training.compile()(self.state, next(feed))

@@ -48,7 +48,7 @@ def setup_of(mesh, **settings):
 def test_all_facts_come_from_two_traces_and_a_step_takes_one():
     CALLS.clear()
     setup = setup_of(research.MeshConfig(data=1))
-    learner = setup.training.functions.single
+    learner = setup.training.engine.single
     check_module(learner)
     assert learner.separates_examples and learner.descriptions and not learner.keeps_statistics
     # Before the learner exists, one trace fits the loss. One more lists the rewritten patterns.
@@ -62,6 +62,6 @@ def test_all_facts_come_from_two_traces_and_a_step_takes_one():
 def test_a_stack_travels_with_16_bits_only_if_all_its_layers_use_them():
     sharding, compute = research.ShardingConfig(zero=2), research.ComputeConfig(scan=True)
     setup = setup_of(research.MeshConfig(data=1, fsdp=2), sharding=sharding, compute=compute)
-    sent = jax.tree.leaves_with_path(setup.training.functions.single.sent_shards)
+    sent = jax.tree.leaves_with_path(setup.training.engine.single.sent_shards)
     types = {path[-2].key: (leaf.shape, leaf.dtype) for path, leaf in sent}
     assert types == {"up": ((2, 16, 16), jnp.bfloat16), "down": ((2, 16, 16), jnp.float32)}

@@ -29,15 +29,15 @@ FAMILIES = {
 def test_an_evaluation_needs_no_more_memory_than_a_step(family, fit):
     optimizer = SGD(microbatches=1 if family == "private" else 2)
     run = fit(MODEL, TOKENS, batch=16, steps=0, algorithm=FAMILIES[family], optimizer=optimizer)
-    training, functions = run.training, run.training.functions
+    training, engine = run.training, run.training.engine
 
     def memory(lowered):
         return lowered.compile().memory_analysis().temp_size_in_bytes
 
     with jax.set_mesh(run.setup.mesh):
         batch = next(training.evaluation_batches(run.setup.data.validation))
-        evaluate = functions.evaluate_each or functions.evaluate
-        assert memory(evaluate.lower(functions.abstract_state, batch)) <= memory(training.lower())
+        evaluate = training.programs.of("totals" if engine.is_ensemble else "totals_of_each")
+        assert memory(evaluate.lower(engine.abstract_state, batch)) <= memory(training.lower())
 
 
 @pytest.mark.exhaustive
@@ -46,7 +46,7 @@ def test_chunks_give_the_sums_of_each_example(mesh, fit):
     def sums(model):
         run = fit(model, TOKENS, steps=0, mesh=mesh)
         with jax.set_mesh(run.setup.mesh):
-            state = run.training.functions.init()
+            state = run.training.programs.init()
             return run.training.sums_of_examples(state, run.setup.data.validation)[0]
 
     chunked, whole = sums(MODEL), sums(replace(MODEL, max_logits=10**9))

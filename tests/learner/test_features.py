@@ -23,6 +23,7 @@ from research.models.wrapping.lora import AdaptedModel, LoRA
 from research.optimizers.weight_average import averages_in
 from research.parallel.compiling import checked_programs
 from research.runs.preparation.setup import build_training
+from tests.engines import programs_of
 from tests.laws.algorithms import ROWS as ALGORITHMS
 
 FAMILIES = {
@@ -74,20 +75,20 @@ def used_by(function, *arguments):
 def draws_weights(training, weights):
     """Returns whether random weights are a part of the initial state."""
     with jax.set_mesh(MESH):
-        return "normal" in training.functions.init.lower(weights).as_text()  # JAX's samplers
+        return "normal" in training.programs.init.lower(weights).as_text()  # JAX's samplers
 
 
 def pretrained_start(algorithm, batch=12):
     training = build(algorithm, batch=batch)
     assert draws_weights(training, None)
-    assert not draws_weights(training, training.functions.single.abstract_state.parameters)
+    assert not draws_weights(training, training.engine.single.abstract_state.parameters)
 
 
 def lora(algorithm):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Learner, "_initial_frozen", lambda _: pytest.fail("it draws random weights"))
         training = build(algorithm, AdaptedModel(MODEL, LoRA(rank=2)))
-    frozen = training.functions.single.frozen
+    frozen = training.engine.single.frozen
     frozen.read = lambda: pytest.fail("the base weights would be constants of the program")
     with jax.set_mesh(MESH):
         (weights, state, _), _ = training.lower().args_info
@@ -100,8 +101,8 @@ def microbatches(algorithm):
     for count in (1, 3):
         training = build(algorithm, loss=(loss := Watched()), microbatches=count)
         with jax.set_mesh(MESH):
-            training.functions.step.eval_shape(
-                training.functions.abstract_state, training.abstract_batch()
+            training.programs.step.eval_shape(
+                training.engine.abstract_state, training.abstract_batch()
             )
         sizes.append(max(loss.sizes))
     assert sizes[0] == 3 * sizes[1]
@@ -109,14 +110,16 @@ def microbatches(algorithm):
 
 def example_weights(algorithm):
     training = build(algorithm)
-    functions, batch = training.functions, training.abstract_batch()
-    assert used_by(functions.step, functions.abstract_state, batch)[1]["weights"]
+    engine, batch = training.engine, training.abstract_batch()
+    assert used_by(programs_of(engine).step, engine.abstract_state, batch)[1]["weights"]
 
 
 def moving_average(algorithm):
     training = build(algorithm, average_decay=0.9)
-    functions = training.functions
-    used, _ = used_by(functions.evaluate, functions.abstract_state, DATA.specification.batch(12))
+    engine = training.engine
+    used, _ = used_by(
+        programs_of(engine).evaluate, engine.abstract_state, DATA.specification.batch(12)
+    )
     (found,) = averages_in(used)
     assert all(jax.tree.leaves(found.average)) and not any(jax.tree.leaves(used.parameters))
 
@@ -137,9 +140,9 @@ def own_objective(algorithm, turns=False):
         algorithm, loss=Turns((Turn(squares, "*"),), (objective,)) if turns else objective
     )
     with jax.set_mesh(MESH):
-        functions = training.functions
-        functions.step.eval_shape(functions.abstract_state, training.abstract_batch())
-        functions.evaluate.eval_shape(functions.abstract_state, DATA.specification.batch(12))
+        engine = training.engine
+        programs_of(engine).step.eval_shape(engine.abstract_state, training.abstract_batch())
+        programs_of(engine).evaluate.eval_shape(engine.abstract_state, DATA.specification.batch(12))
 
 
 def after_step(algorithm):
@@ -279,14 +282,14 @@ def test_pretrained_weights_replace_random_ones_that_an_algorithm_has_read():
 
 def test_a_real_worker_gets_frozen_weights_as_arguments():
     training = build(FAMILIES["servers of gradients"], AdaptedModel(MODEL, LoRA(rank=2)))
-    functions = training.functions
-    functions.single.frozen.read = lambda: pytest.fail("they would be constants of the program")
-    state, batch = functions.single.abstract_state, DATA.specification.batch(12)
+    engine = training.engine
+    engine.single.frozen.read = lambda: pytest.fail("they would be constants of the program")
+    state, batch = engine.single.abstract_state, DATA.specification.batch(12)
     with jax.set_mesh(MESH):
-        step = Worker(functions, lambda step: batch)._step
+        step = Worker(engine, lambda step: batch)._step
         lowered = step.lower(state.parameters, state.buffers, (), batch, state.step)
     weights = lowered.args_info[0][0]
-    assert jax.tree.structure(weights) == jax.tree.structure(functions.single.frozen.abstract)
+    assert jax.tree.structure(weights) == jax.tree.structure(engine.single.frozen.abstract)
 
 
 def test_a_program_gets_the_options_of_its_devices_unless_it_is_a_part_of_another(monkeypatch):

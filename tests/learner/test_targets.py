@@ -12,6 +12,7 @@ from research.algorithms import DPSGD, BackupWorkers, DeepEnsemble, FedAvg, Sync
 from research.data import IID, Natural
 from research.errors import UserError
 from research.learner.findings import findings
+from tests.engines import programs_of
 
 X = np.random.default_rng(0).normal(size=(200, 4)).astype(np.float32)
 Y = np.arange(200) % 3
@@ -90,13 +91,13 @@ def test_an_example_without_weight_changes_nothing(name, fit):
 
 def clipped_gradient(run, weight):
     """Returns the clipped gradient of one example with this `weight`, as a flat dict."""
-    functions, count = run.training.functions, run.training.batch_layout.count
+    engine, count = run.training.engine, run.training.batch_layout.count
     weights = np.float32(weight) * (np.arange(count) == 0)
     batch = {"inputs": X[:count], "targets": Y[:count], "weights": weights}
     with jax.set_mesh(run.setup.mesh):
-        state = functions.init()
+        state = programs_of(engine).init()
         arguments = state.parameters, state.bounds, batch, jax.random.key(0)
-        return functions.jit(functions.clipped_sum)(*arguments).gradients
+        return engine.single.jit(engine.clipped_sum)(*arguments).gradients
 
 
 @pytest.mark.slow_cases("ghost")

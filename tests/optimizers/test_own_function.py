@@ -43,7 +43,7 @@ def logged(here: Run, steps: int = 3) -> list[float | None]:
     """Returns the learning rate that is logged for each step."""
     rates = []
     with jax.set_mesh(here.mesh):
-        state, feed = here.functions.init(), here.training.feed(0)
+        state, feed = here.training.programs.init(), here.training.feed(0)
         step = here.training.compile()
         for number in range(steps):
             state, metrics = step(state, next(feed))
@@ -177,7 +177,7 @@ FANS = {
 
 @pytest.mark.parametrize("name", FANS)
 def test_muon_trains_matrices_of_hidden_layers_from_input_to_output(name: str) -> None:
-    parameters = Run(MODELS[name]).functions.abstract_state.parameters
+    parameters = Run(MODELS[name]).engine.abstract_state.parameters
     fans = {}
     for path, numbers in jax.tree_util.tree_leaves_with_path(
         matrix_dimensions(parameters), is_leaf=lambda node: isinstance(node, MuonDimensionNumbers)
@@ -213,7 +213,7 @@ def test_a_schedule_free_optimizer_evaluates_the_average_of_its_iterates() -> No
     trace = here.trace(here.init(), 3)
     iterates = [step.state.optimizer.z["output"]["kernel"] for step in trace]
     with jax.set_mesh(here.mesh):
-        found = here.functions.parameters(here.state)["output"]["kernel"]
+        found = here.engine.parameters(here.state)["output"]["kernel"]
     np.testing.assert_allclose(found, np.mean(iterates, axis=0), rtol=1e-4, atol=1e-6)
     assert np.abs(found - trace[-1].state.parameters["output"]["kernel"]).max() > 1e-4
     with pytest.raises(UserError, match="a schedule-free optimizer evaluates other parameters"):

@@ -89,7 +89,9 @@ def test_the_module_is_that_of_plain_flax(name):
     learner, tokens = learner_of(Built(watched), {"fsdp": 2}), token_batch(2)["inputs"]
     with jax.set_mesh(learner.mesh):
         state = learner.init()
-        outputs = learner.jit(lambda state: learner.model(state)(tokens))(state)
+        outputs = learner.jit(lambda *arrays: learner.model(*arrays)(tokens))(
+            state.parameters, state.buffers
+        )
     plain = make(nnx.Rngs(jax.random.fold_in(jax.random.key(0), 0)))
     np.testing.assert_allclose(outputs, plain(tokens), atol=1e-5)
     assert all(traced) == (name in OF_CONSTANTS)  # only then no device has the whole model

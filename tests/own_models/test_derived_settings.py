@@ -32,7 +32,7 @@ def setup_of(model, mesh, optimizer=research.SGD, **settings):
 
 def split(setup):
     """Returns the dimension that `tensor` splits in each kernel, counted from the last one."""
-    found = specs(setup.training.functions.single)
+    found = specs(setup.training.engine.single)
     return {
         path.removesuffix(".kernel"): spec.index("tensor") - len(spec)
         for path, spec in found.items()
@@ -222,11 +222,11 @@ def test_a_run_chooses_its_list_by_the_busiest_stage_and_warns_of_another():
     assert setup.experiment.pipeline.blocks == "encoder"
     assert "estimated 62%" in inferred(setup)["work"]
     assert "remat covers" in inferred(setup)["memory"]
-    assert not [*unreached(setup.training.functions.single)]
+    assert not [*unreached(setup.training.engine.single)]
 
     pipeline = research.PipelineConfig(blocks="decoder")
     setup = setup_of(TwoListsConfig(), {"stage": 2, "fsdp": 2}, pipeline=pipeline)
-    [warning] = unreached(setup.training.functions.single)
+    [warning] = unreached(setup.training.engine.single)
     assert "estimated 106%" in warning and "--pipeline.blocks encoder for 62%" in warning
 
 
@@ -275,7 +275,7 @@ class OnlyFSDP(linen.Module):
 
 def test_derived_rules_complete_annotations_that_leave_tensor_out():
     setup = setup_of(Built(lambda rngs: OnlyFSDP()), {"fsdp": 2, "tensor": 2})
-    found = specs(setup.training.functions.single)
+    found = specs(setup.training.engine.single)
     assert tuple(found["up.kernel"]) == ("fsdp", "tensor")
     assert tuple(found["down.kernel"]) == (("tensor", "fsdp"), None)
 
@@ -310,14 +310,14 @@ def test_a_short_rule_names_the_first_dimensions_of_a_layer_in_both_front_ends()
     sharded = research.shard(loss, stacks, np.ones((8, 4)), mesh={"tensor": 2}, rules=rules)
     assert sharded.shardings(stacks)["up"]["kernel"].shard_shape((2, 4, 4)) == (2, 2, 4)
     setup = setup_of(gpt.GPTConfig(), {"tensor": 2}, sharding=ShardingConfig(rules))
-    kernel = setup.training.functions.single.shards["blocks"][0]["up"]["kernel"]
+    kernel = setup.training.engine.single.shards["blocks"][0]["up"]["kernel"]
     assert kernel.sharding.shard_shape(kernel.shape) == (kernel.shape[0] // 2, kernel.shape[1])
 
 
 def test_a_rule_for_another_axis_leaves_tensor_to_be_derived():
     rules = ShardingConfig({"up.kernel": ("fsdp", None)})
     setup = setup_of(gpt.GPTConfig(), {"fsdp": 2, "tensor": 2}, sharding=rules)
-    kernel = setup.training.functions.single.shards["blocks"][0]["up"]["kernel"]
+    kernel = setup.training.engine.single.shards["blocks"][0]["up"]["kernel"]
     assert tuple(kernel.sharding.spec) == ("fsdp", "tensor")
 
 

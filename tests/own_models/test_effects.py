@@ -229,7 +229,7 @@ def test_blocks_with_refs_and_custom_gradients_have_those_of_plain_flax(layers, 
 
 def test_a_run_says_what_its_microbatches_see():
     def line(idiom, settings=TWICE):
-        learner = stepper_of(Model(idiom), settings)._training.functions.single
+        learner = stepper_of(Model(idiom), settings)._training.engine.single
         return findings(learner).get("microbatch"), learner.separates_examples
 
     assert line("centered") == ("cross-entropy sees the whole batch", False)
@@ -241,7 +241,7 @@ def test_a_run_says_what_its_microbatches_see():
 def test_a_sorting_model_is_tested_inside_the_trace_of_replicas():
     settings, algorithm = TWICE | {"mesh.replica": 2}, algorithms.DiLoCo(replicas=2, period=2)
     stepper = stepper_of(Model("sorted"), settings, algorithm=algorithm)
-    learner = stepper._training.functions.single
+    learner = stepper._training.engine.single
     learner.analysis.mixing.cache_clear()
     found, specs = [], {"in_specs": (), "out_specs": jax.P(), "axis_names": {"replica"}}
     with jax.set_mesh(learner.mesh):

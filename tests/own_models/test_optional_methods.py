@@ -66,8 +66,8 @@ def test_a_config_states_the_sizes_in_the_formula_of_flops():
     def flops(config):
         mesh = MeshConfig(data=1).build(jax.devices()[:1])
         setup = Setup(config, shapes_only(TEXT, "tokens", 16), SGD(), mesh, 1, 2)
-        functions = Synchronous().build(setup).functions
-        return formula_flops(Step.of(functions, config, 2, setup.pipeline))
+        engine = Synchronous().build(setup).engine
+        return formula_flops(Step.of(engine, config, 2, setup.pipeline))
 
     assert flops(Bigram()) is None
     assert flops(Declaring()) == 6 * 50 + 12 * 3 * 8

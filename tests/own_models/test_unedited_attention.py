@@ -92,7 +92,7 @@ def test_a_sequence_that_does_not_divide_is_padded():
 def test_a_model_without_tokens_gets_a_warning_with_an_axis_that_helps():
     model = Built(lambda rngs: nnx.Sequential(jax.vmap(jnp.ravel), nnx.Linear(64, 10, rngs=rngs)))
     experiment = research.Experiment(model=model, data=IMAGES).replace({"mesh.context": 2})
-    [warning] = unreached(prepare(experiment).training.functions.single)
+    [warning] = unreached(prepare(experiment).training.engine.single)
     assert warning.endswith("repeat their work: use --mesh.fsdp in its place")
 
 

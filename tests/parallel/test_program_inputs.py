@@ -10,6 +10,7 @@ import pytest
 
 import research
 from research.algorithms import DiLoCo, FedAvg, LocalSGD, at, every
+from research.algorithms.programs import EVALUATE, INIT
 from research.data import IID
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.constants import run_with
@@ -38,14 +39,14 @@ def test_other_numbers_have_the_same_programs(experiment, change):
     texts = set()
     for each in (experiment.replace(change), experiment):
         training = research.prepare(each).training
-        functions, mesh = training.functions, training.setup.mesh
+        mesh = training.setup.mesh
         with jax.set_mesh(mesh):
-            init = functions.shared(functions.init, None)
+            init = training.programs.shared(INIT, None)
             texts.add((init.as_text(), training.lowered_at(0).as_text()))
     assert len(texts) == 1
     with jax.set_mesh(mesh):
         steps = training.compile(), training.lower().compile()
-        results = [(init.compile()(None),), (functions.init(),)]
+        results = [(init.compile()(None),), (training.programs.init(),)]
         for _, batch in zip(range(6), training.feed(0), strict=False):
             results = [step(last[0], batch) for step, last in zip(steps, results, strict=True)]
             jax.tree.map(np.testing.assert_array_equal, *results)
@@ -126,23 +127,23 @@ def test_other_numbers_of_a_user_have_the_same_programs(name):
     texts = set()
     for share in (0.5, 0.25):
         training = research.prepare(WITH_OWN_NUMBER[name](share)).training
-        functions = training.functions
+        engine = training.engine
         with jax.set_mesh(training.setup.mesh):
             batch = next(training.evaluation_batches(training.data.validation))
-            evaluation = functions.shared(functions.evaluate, functions.abstract_state, batch)
+            evaluation = training.programs.shared(EVALUATE, engine.abstract_state, batch)
             texts.add((training.lowered_at(0).as_text(), evaluation.as_text()))
     assert len(texts) == 1
     with jax.set_mesh(training.setup.mesh):
         results = []
         for step in (training.compile(), training.lower().compile()):
-            state = functions.init()
+            state = training.programs.init()
             for _, rows in zip(range(2), training.feed(0), strict=False):
                 state, _ = step(state, rows)
             results.append(state.parameters)
         # XLA may join a constant with its neighbors, which changes the rounding of float32.
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, 1e-5, 1e-7), *results)
-        totals = training.call("evaluate")(state, batch)
-        np.testing.assert_allclose(totals.loss, functions.evaluate(state, batch).loss, 1e-5)
+        totals = training.call(EVALUATE)(state, batch)
+        np.testing.assert_allclose(totals.loss, training.programs.evaluate(state, batch).loss, 1e-5)
 
 
 def test_rounds_with_other_rates_have_the_same_program():
@@ -158,5 +159,5 @@ def test_rounds_with_other_rates_have_the_same_program():
     assert len(texts) == 1
     with jax.set_mesh(training.setup.mesh):
         steps = training.compile(), training.lower().compile()
-        results = [step(training.functions.init(), next(training.feed(0))) for step in steps]
+        results = [step(training.programs.init(), next(training.feed(0))) for step in steps]
     jax.tree.map(np.testing.assert_array_equal, *results)

@@ -233,7 +233,7 @@ def test_examples_are_clipped_wherever_a_layer_has_them(layout):
 
     expected = jax.jit(jax.vmap(clipped))(X[:4], Y[:4]).sum(axis=0)
     with jax.set_mesh(setup.mesh):
-        summed = jax.jit(setup.training.functions.clipping(4).summed)
+        summed = jax.jit(setup.training.engine.clipping(4).summed)
         found = summed((parameters, {}), rows, np.float32([0.01]))
     np.testing.assert_allclose(found["head"]["kernel"], expected, atol=1e-7)  # 1e-5 of the norm
 

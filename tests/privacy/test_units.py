@@ -82,9 +82,9 @@ def test_the_mean_gradient_of_each_person_is_clipped(method, devices):
         Experiment(model=LinearConfig(), data=data, algorithm=algorithm), mesh
     ).training
     with jax.set_mesh(mesh):
-        state, layout = training.functions.init(), training.batch_layout
+        state, layout = training.programs.init(), training.batch_layout
         batch = layout.place(training.batches.rows(0, range(layout.count)))
-        function = jax.jit(training.functions.clipped_sum)
+        function = jax.jit(training.engine.clipped_sum)
         found = function(state.parameters, state.bounds, batch, jax.random.key(0))
 
     def joined(tree):

@@ -82,7 +82,7 @@ def plain_loop(experiment, inputs):
     setup = prepare(experiment)
     module = Net(nnx.Rngs(0), experiment.model.normalizes)
     with jax.set_mesh(setup.mesh):
-        nnx.update(module, jax.device_get(setup.training.functions.init().parameters))
+        nnx.update(module, jax.device_get(setup.training.programs.init().parameters))
     graph, weights, statistics = nnx.split(module, nnx.Param, ...)
     optimizer, ema = optax.apply_if_finite(optax.adam(0.05), 100), optax.ema(0.8)
     state, ema_state = optimizer.init(weights), ema.init(weights)

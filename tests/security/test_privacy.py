@@ -28,6 +28,7 @@ from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_releases import begin
 from research.runs.train import resume, train
+from tests.engines import programs_of
 from tests.laws.run_folders import arrays
 
 NOISE_MULTIPLIER, BATCH = 50.0, 64
@@ -149,7 +150,7 @@ def test_every_change_of_a_run_changes_noise_and_samples(name: str, tmp_path: Pa
         book = ledger.empty()
         begin(run, RunFolder(tmp_path), State(book, {"noise": book}), step)
         training = run.training
-        noise = training.functions.extra_inputs(step)["privacy_key"]
+        noise = training.engine.extra_inputs(step)["privacy_key"]
         samples = (training.batches.indexes(each).tobytes() for each in (step, step + 1))
         return noise.tobytes(), b"".join(samples)
 
@@ -260,27 +261,27 @@ def test_low_bits_of_a_step_do_not_tell_whether_an_example_took_part(algorithm: 
     """The attacker knows all examples. Against usual noise of floats, every guess is right. With a
     noise multiplier of 50, privacy allows right guesses in 50.4 % of all cases."""
     run = prepare(experiment(algorithm), MeshConfig(data=1).build(jax.devices("cpu")[:1]))
-    functions: Any = run.training.functions
+    engine: Any = run.training.engine
     with jax.set_mesh(run.mesh):
         rows = run.training.batches.rows(0, range(run.training.batch_layout.count))
-        state, step = functions.init(), run.training.compile()
+        state, step = programs_of(engine).init(), run.training.compile()
         without = rows | {"weights": rows["weights"] * (np.cumsum(rows["weights"]) != 1)}
         batches = [run.training.batch_layout.place(batch) for batch in (without, rows)]
-        clipped_sum = jax.jit(functions.clipped_sum)
+        clipped_sum = jax.jit(engine.clipped_sum)
         sums = [
             clipped_sum(state.parameters, state.bounds, batch, jax.random.key(0)).gradients
             for batch in batches
         ]
-        unit = 1 / functions.grid.steps
+        unit = 1 / engine.grid.steps
         known = [
             np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(s)]) * unit for s in sums
         ]
-        deviation = functions.grid.deviation * unit
+        deviation = engine.grid.deviation * unit
         before = jax.device_get(state.parameters)
-        expected = functions.mechanism.expected
+        expected = engine.mechanism.expected
 
         def exact(present: int, trial: int) -> np.ndarray:
-            inputs = batches[present] | functions.extra_inputs(trial)
+            inputs = batches[present] | engine.extra_inputs(trial)
             after, _ = step(jax.tree.map(jax.numpy.copy, state), inputs)
             moved = jax.tree.map(
                 lambda a, b: np.ravel(a - b), before, jax.device_get(after.parameters)

@@ -30,7 +30,7 @@ import numpy as np
 
 from research.algorithms.asynchronous.engine.base import AsynchronousAlgorithm
 from research.algorithms.asynchronous.engine.virtual_time import Durations, durations_of
-from research.algorithms.functions import Functions
+from research.algorithms.engine import Engine
 from research.algorithms.sent_part import SentPart
 from research.algorithms.setup import Setup
 from research.base.configuration import NonNegativeInt, multiples_near
@@ -69,16 +69,16 @@ class BackupWorkers(AsynchronousAlgorithm):
                 "--algorithm.workers"
             )
 
-    def functions(self, setup: Setup) -> "BackupWorkersFunctions":
+    def engine(self, setup: Setup) -> "BackupWorkersEngine":
         single, needed = setup.learner(), self.workers - self.backup
         sent = SentPart.of(single)
         round_trip = self.round_trip_seconds(2 * sent.size(single.shards))
         timeline = BackupTimeline(self.durations, self.workers, needed, setup.seed, round_trip)
-        return BackupWorkersFunctions(single, timeline, sent)
+        return BackupWorkersEngine(single, timeline, sent)
 
 
-class BackupWorkersFunctions(Functions):
-    """Compiled functions of one model whose steps ignore late workers. Each worker has consecutive
+class BackupWorkersEngine(Engine):
+    """The engine of one model whose steps ignore late workers. Each worker has consecutive
     rows of the batch."""
 
     takes_turns = True
@@ -87,7 +87,6 @@ class BackupWorkersFunctions(Functions):
         super().__init__(single)
         self.timeline = timeline
         self._message_bytes = sent.size(single.shards)
-        self.define(single.abstract_state, single.shardings)
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns which workers are in time: float32 [workers], 1 or 0."""
@@ -103,7 +102,7 @@ class BackupWorkersFunctions(Functions):
             "bytes_sent_total": step * sent,
         }
 
-    def _step(self, state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
+    def advance(self, state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         batch = dict(batch)
         in_time = batch.pop("in_time")  # [workers]
         rows_per_worker = num_rows(batch) // self.timeline.workers

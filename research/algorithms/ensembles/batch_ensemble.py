@@ -35,7 +35,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.algorithms.ensembles.engine import (
     ACTIVE,
-    EnsembleFunctions,
+    EnsembleEngine,
     Member,
     SideBySideEnsemble,
 )
@@ -47,7 +47,7 @@ from research.communication.collective import DEVICE, SPLIT, on_devices
 from research.communication.message import Expected, of_leaves, sent
 from research.data.sampling.members import MemberData
 from research.errors import UserError
-from research.learner import Batch, Learner, StepMetrics, Sums, key_of_model
+from research.learner import Batch, Learner, StepMetrics, Sums, TrainState, key_of_model
 from research.learner.evaluation.combination import Combination
 from research.learner.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
 from research.losses.loss import mean_loss
@@ -84,13 +84,13 @@ class BatchEnsemble(SideBySideEnsemble):
                 f"{type(model).__name__} has other parameters: use --model mlp, cnn, "
                 "resnet or cifar-resnet, or --algorithm deep-ensemble"
             )
-        functions = BatchEnsembleFunctions(
+        engine = BatchEnsembleEngine(
             setup.learner(),
             self.num_members(setup.mesh),
             self.combination_for(setup.loss),
             self.current_schedule,
         )
-        return self.train_members(setup, functions, self.member_data)
+        return self.train_members(setup, engine, self.member_data)
 
 
 # W_m = W ∘ r_m s_mᵀ -------------------------------------------------------------------------------
@@ -137,8 +137,8 @@ class BatchEnsembleState(NamedTuple):
     optimizer: Tree  # state of the optimizer of all parameters
 
 
-class BatchEnsembleFunctions(EnsembleFunctions):
-    """Compiled functions for `count` members that share their weights, on one mesh.
+class BatchEnsembleEngine(EnsembleEngine):
+    """Trains `count` members that share their weights.
 
     `single` has the functions of one model. Each layer has its own factors, so the state stacks no
     layers, and every pipeline stage stores all of them.
@@ -149,9 +149,12 @@ class BatchEnsembleFunctions(EnsembleFunctions):
     def __init__(self, single: Learner, count: int, combination: Combination, schedule: Schedule):
         super().__init__(single, count, combination, schedule)
         self.models_per_device = self.replicas.per_device
+
+    def _placed(self) -> BatchEnsembleState:
+        single = self.single
         whole = self.replicated
         with jax.set_mesh(single.mesh):
-            shapes = jax.eval_shape(self._initial)
+            shapes = jax.eval_shape(self.initial)
         of_model = {
             "/".join(path): shard.sharding
             for path, shard in nnx.traversals.flatten_mapping(single.shards).items()
@@ -174,11 +177,11 @@ class BatchEnsembleFunctions(EnsembleFunctions):
                 shapes.optimizer, abstract(shapes.parameters, parameters), whole
             ),
         )
-        self.define(shapes, shardings)
+        return abstract(shapes, shardings)
 
     # A step: ∂W, ∂r_m and ∂s_m, then one update of all --------------------------------------------
 
-    def _initial(self, weights: Tree = None) -> BatchEnsembleState:
+    def initial(self, weights: Tree = None) -> BatchEnsembleState:
         parameters, buffers = self.single.start(weights)
         parameters = self.single.in_order(parameters)
         key = jax.random.fold_in(jax.random.key(self.single.seed), 2)
@@ -189,7 +192,7 @@ class BatchEnsembleFunctions(EnsembleFunctions):
         zero = jnp.zeros((), jnp.int32)
         return BatchEnsembleState(zero, parts, buffers, self.single.optimizer.init(parts))
 
-    def _step(
+    def advance(
         self, state: BatchEnsembleState, batch: Batch
     ) -> tuple[BatchEnsembleState, StepMetrics]:
         shared, members = self._parts(state.parameters, state.buffers)
@@ -207,7 +210,10 @@ class BatchEnsembleFunctions(EnsembleFunctions):
         )
         gradients = jax.tree.map(lambda leaf: leaf / self.count, {SHARED: of_shared, **of_members})
         loss = mean_loss(sums.totals)
-        parameters, optimizer, norms = self.single.apply(gradients, state, loss)
+        before = TrainState(state.step, state.parameters, {}, state.optimizer)
+        (_, parameters, _, optimizer), norms = self.single.apply_update(
+            before, gradients, None, loss
+        )
         metrics = self.single.metrics(state.step, sums, *norms)
         if self.single.skips:  # the members share weights, so all of them skip the step
             buffers = unless_skipped(gradients, loss, buffers, state.buffers)

@@ -42,7 +42,7 @@ from jax.sharding import NamedSharding
 from research.algorithms.algorithm import PrivacyNeeds
 from research.algorithms.ensembles.engine import (
     ACTIVE,
-    EnsembleFunctions,
+    EnsembleEngine,
     Member,
     SideBySideEnsemble,
 )
@@ -58,6 +58,7 @@ from research.errors import UserError
 from research.learner import Batch, Learner, StepMetrics, TrainState, key_of_model
 from research.learner.evaluation.combination import Combination
 from research.learner.objectives import Turns
+from research.learner.placed_model import shardings_of
 from research.learner.stack import Schedule, map_models, replica_at, stacked_sharding
 from research.losses.loss import mean_loss
 from research.models.model import override_dropout
@@ -65,6 +66,7 @@ from research.models.optional_methods import HasMaskableUnits
 from research.models.wrapping.own_collectives import without_manual_axes
 from research.optimizers import Optax, Optimizer, OwnScheduledOptimizer, with_learning_rate
 from research.optimizers.optimizer import SKIPPED_IN_STEP
+from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.jit import Jit
 from research.parallel.weight_rules.optimizer_sharding import placed_state
@@ -238,7 +240,7 @@ class DeepEnsemble(SideBySideEnsemble):
             dropout=self.dropouts,
             width=self.widths,
         )
-        functions = DeepEnsembleFunctions(
+        engine = DeepEnsembleEngine(
             setup.learner(),
             count,
             self.combination_for(setup.loss),
@@ -246,7 +248,7 @@ class DeepEnsemble(SideBySideEnsemble):
             hyperparameters,
         )
         units = setup.data.units if self.may_vote else None
-        return self.train_members(setup, functions, self.member_data, units)
+        return self.train_members(setup, engine, self.member_data, units)
 
 
 class DeepEnsembleState(NamedTuple):
@@ -266,8 +268,8 @@ class DeepEnsembleState(NamedTuple):
         return self.members.optimizer
 
 
-class DeepEnsembleFunctions(EnsembleFunctions):
-    """Compiled functions for `count` independent members on one mesh.
+class DeepEnsembleEngine(EnsembleEngine):
+    """Trains `count` independent members on one mesh.
 
     `single` has the functions of one model. `hyperparameters` are those that differ between
     members.
@@ -287,24 +289,24 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         self.models_per_device = self.replicas.per_device
         self.hyperparameters = hyperparameters
         self.takes_turns = not hyperparameters.values.keys() & {"learning_rate", "weight_decay"}
-        first = self._optimizer(replica_at(hyperparameters.values, 0))
+        self.copies = count
+        self.metric_sharding = NamedSharding(single.mesh, SPLIT)
+        self.reduce_metrics = jax.jit(_reduce_metrics, out_shardings=self.replicated)
+
+    def _placed(self) -> DeepEnsembleState:
+        single = self.single
+        first = self._optimizer(replica_at(self.hyperparameters.values, 0))
         of_one = placed_state(first.init, single.shards, single.mesh)
-        self.copies, whole = count, self.replicated
-        by_member = NamedSharding(single.mesh, SPLIT)
         with jax.set_mesh(single.mesh):
-            shapes = jax.eval_shape(self._initial)
-        parameters = jax.tree.map(stacked_sharding, single.shardings.parameters)
-        shardings = DeepEnsembleState(
-            step=whole,
-            members=Member(
-                parameters=parameters,
-                buffers=jax.tree.map(stacked_sharding, single.shardings.buffers),
-                optimizer=jax.tree.map(lambda leaf: stacked_sharding(leaf.sharding), of_one),
-                frozen_at=by_member,  # type: ignore[arg-type]
-            ),
+            shapes = jax.eval_shape(self.initial)
+        members = Member(
+            parameters=single.shardings.parameters,
+            buffers=single.shardings.buffers,
+            optimizer=shardings_of(of_one),
+            frozen_at=self.replicated,
         )
-        self.define(shapes, shardings, by_member)
-        self.reduce_metrics = jax.jit(_reduce_metrics, out_shardings=whole)
+        shardings = DeepEnsembleState(self.replicated, jax.tree.map(stacked_sharding, members))
+        return abstract(shapes, shardings)
 
     def every_batch(self, batch: Batch) -> Batch:
         return batch
@@ -316,7 +318,7 @@ class DeepEnsembleFunctions(EnsembleFunctions):
             return self.single.optimizer
         return self.single.fitted(self.hyperparameters.optimizer(values))
 
-    def _initial(self, weights: Tree = None) -> DeepEnsembleState:
+    def initial(self, weights: Tree = None) -> DeepEnsembleState:
         def initialize(weights: Tree, number: jax.Array, values: Values) -> Member:
             parameters, buffers = self.single.start(weights, number, self.count)
             parameters = self.hyperparameters.initialize(values, parameters)
@@ -330,7 +332,7 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         members = on_devices(on_device, (weights,), self._member_indexes(), values)
         return DeepEnsembleState(jnp.zeros((), jnp.int32), members)
 
-    def _step(
+    def advance(
         self, state: DeepEnsembleState, batch: Batch
     ) -> tuple[DeepEnsembleState, StepMetrics]:
         def on_device(
@@ -384,12 +386,6 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         frozen = member._replace(frozen_at=frozen_at)
         member = jax.tree.map(partial(jnp.where, is_active), updated, frozen)
         return member, metrics | {"frozen_at": frozen_at}
-
-    # The common interface -------------------------------------------------------------------------
-
-    def parameters(self, state: DeepEnsembleState) -> Tree:
-        """Returns the parameters of member 0, in the layout of the model."""
-        return self.single.parameters(replica_at(state.members, 0))
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         if metrics["members_frozen"] < self.count:

@@ -1,4 +1,4 @@
-"""Base classes and compiled functions of ensembles: members, combined predictions, evaluation.
+"""Base classes and the engine of ensembles: members, combined predictions, evaluation.
 
 The functions work on any mesh. Members are sharded over the mesh axis `replica`, and a device may
 have several. A combination is a sum over members: each device sums the terms of its members, and
@@ -8,7 +8,7 @@ one all-gather over `replica` collects these sums.
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce
-from typing import Any, Literal, NamedTuple, Self, get_args
+from typing import Any, Literal, NamedTuple, NoReturn, Self, get_args
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +17,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.functions import Functions, State
+from research.algorithms.engine import Engine, State
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
@@ -68,8 +68,8 @@ class Member(NamedTuple):
     frozen_at: jax.Array  # [] int32: number of updates before the member was frozen, or ACTIVE
 
 
-class EnsembleFunctions(Functions):
-    """Compiled functions for `count` members on one mesh.
+class EnsembleEngine(Engine):
+    """Trains and combines `count` members on one mesh.
 
     `single` has the functions of one model. A subclass defines in `_split` which arrays all members
     share, and in `_model_of` how to get the model of a member.
@@ -95,8 +95,6 @@ class EnsembleFunctions(Functions):
         devices = single.mesh.shape[DEVICE]
         self.replicas = Replicas(devices, count // devices)
         self._combination, self._schedule = combination, schedule
-        self.predict = self.jit(self._predict, out_shardings=self.replicated)
-        """`predict(state, batch)`: the `Predictions` of all members, replicated on all devices."""
 
     @property
     def classifies(self) -> bool:
@@ -126,9 +124,11 @@ class EnsembleFunctions(Functions):
             jax.nn.log_softmax(outputs) if self.classifies else outputs
         )
 
-    def define(self, shapes: Any, shardings: Any, of_metrics: Any = None) -> None:
-        super().define(shapes, shardings, of_metrics)
-        self.evaluate_each = None  # of a combination, only sums are evaluated
+    def totals_of_each(self, state: Any, batch: Batch) -> NoReturn:
+        raise NotImplementedError("of a combination, only sums are evaluated")
+
+    def evaluated(self, state: Any) -> tuple[Tree, Tree]:
+        return self.one_model(state)
 
     def one_model(self, state: Any) -> tuple[Tree, Tree]:
         """Returns the first member, since the mean of members has no meaning."""
@@ -158,7 +158,7 @@ class EnsembleFunctions(Functions):
 
     # Predictions ----------------------------------------------------------------------------------
 
-    def _evaluate(self, state: Any, batch: Batch) -> Totals:
+    def totals(self, state: Any, batch: Batch) -> Totals:
         if not isinstance(self.single.loss, Loss):
             return self._mean_of_totals(state, batch)
         keys, module = evaluation_keys(batch), self.single.module(*self._first_model(state))
@@ -206,7 +206,8 @@ class EnsembleFunctions(Functions):
 
         return on_devices(on_device, (batch, shared), members, out_specs=P())
 
-    def _predict(self, state: Any, batch: Batch) -> Predictions:
+    def predict(self, state: Any, batch: Batch) -> Predictions:
+        """Returns the predictions of all members."""
         shared, members = self._split(state)
 
         def on_device(batch: Batch, shared: Tree, members: Member) -> jax.Array:
@@ -318,7 +319,7 @@ class SideBySideEnsemble(EnsembleAlgorithm):
     def train_members(
         self,
         setup: Setup,
-        functions: EnsembleFunctions,
+        engine: EnsembleEngine,
         member_data: MemberData = "all",
         units: Units | None = None,
     ) -> Training:
@@ -326,23 +327,23 @@ class SideBySideEnsemble(EnsembleAlgorithm):
         Each of the `units` belongs to one member."""
         hashes = None if units is None else units.hashes
         batches = MemberBatches(
-            setup.data.train, functions.count, setup.batch_size, setup.seed, member_data, hashes
+            setup.data.train, engine.count, setup.batch_size, setup.seed, member_data, hashes
         )
         layout = batch_of_each_member(
-            setup.mesh, functions.count, setup.batch_size, setup.optimizer.microbatches
+            setup.mesh, engine.count, setup.batch_size, setup.optimizer.microbatches
         )
-        return EnsembleTraining(setup, functions, lambda: batches, layout, self.ood_data)
+        return EnsembleTraining(setup, engine, lambda: batches, layout, self.ood_data)
 
 
 class EnsembleTraining(Training):
     """Training of an ensemble. Its final evaluation compares the members and their combinations."""
 
-    functions: EnsembleFunctions
+    engine: EnsembleEngine
 
     def __init__(
         self,
         setup: Setup,
-        functions: EnsembleFunctions,
+        engine: EnsembleEngine,
         batches: Callable[[], Any],
         batch_layout: BatchLayout,
         ood_data: OODData,
@@ -350,19 +351,19 @@ class EnsembleTraining(Training):
         evaluation_layout = batch_for_all_members(
             setup.mesh, setup.batch_size, setup.optimizer.microbatches
         )
-        super().__init__(setup, functions, batches, batch_layout, evaluation_layout)
+        super().__init__(setup, engine, batches, batch_layout, evaluation_layout)
         self._ood_data = ood_data
         # A combination needs all logits at once, of which training may hold only a chunk.
-        self.rows_at_once //= functions.single.loss_chunks(self.rows_at_once)
+        self.rows_at_once //= engine.single.loss_chunks(self.rows_at_once)
 
     def summary(self) -> str:
-        count = self.functions.count
+        count = self.engine.count
         return f"{count} member{'s' if count > 1 else ''}"
 
     def final_evaluation(
         self, state: State, metrics: dict[str, Any], limit: int = 0
     ) -> tuple[dict[str, Any], list[str]]:
-        if not self.functions.classifies:
+        if not self.engine.classifies:
             return {}, []
         is_text = self.data.unit == "tokens"
         ood = None

@@ -30,11 +30,10 @@ from jax.sharding import NamedSharding
 from research.algorithms.ensembles.engine import (
     ACTIVE,
     EnsembleAlgorithm,
-    EnsembleFunctions,
+    EnsembleEngine,
     EnsembleTraining,
     Member,
 )
-from research.algorithms.functions import model_at, with_model_at
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
@@ -43,9 +42,9 @@ from research.communication.message import Expected, expected_sum
 from research.data import Batches
 from research.learner import Batch, Learner, StepMetrics, TrainState
 from research.learner.evaluation.combination import Combination
-from research.learner.stack import stack_copies, stacked_sharding
+from research.learner.stack import model_at, stack_copies, stacked_sharding, with_model_at
 from research.optimizers import with_learning_rate
-from research.parallel.spmd.layout import bytes_per_device, shared_batch
+from research.parallel.spmd.layout import abstract, bytes_per_device, shared_batch
 
 NOT_STARTED = 0
 """Value of `frozen_at` for a member that has not started."""
@@ -65,12 +64,12 @@ class SnapshotEnsemble(EnsembleAlgorithm):
         count = self.num_members(setup.mesh)
         peak = with_learning_rate(setup.optimizer).learning_rate
         schedule = cyclic_learning_rate(peak, setup.steps, count)
-        functions = SnapshotEnsembleFunctions(
+        engine = SnapshotEnsembleEngine(
             setup.learner(schedule), count, self.combination_for(setup.loss), setup.steps
         )
         return EnsembleTraining(
             setup,
-            functions,
+            engine,
             lambda: Batches(setup.data.train, setup.batch_size, setup.seed),
             shared_batch(setup.mesh, setup.batch_size, setup.optimizer.microbatches),
             self.ood_data,
@@ -105,8 +104,8 @@ class SnapshotState(NamedTuple):
         return self.members.parameters
 
 
-class SnapshotEnsembleFunctions(EnsembleFunctions):
-    """Compiled functions for a run of `steps` steps that trains `count` members, on one mesh.
+class SnapshotEnsembleEngine(EnsembleEngine):
+    """Trains `count` members in a run of so many `steps`.
 
     `single` has the functions of one model with the learning rate of `cyclic_learning_rate`.
     """
@@ -116,22 +115,25 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
     def __init__(self, single: Learner, count: int, combination: Combination, steps: int):
         super().__init__(single, count, combination)
         self._steps_per_cycle = steps_per_cycle(steps, count)
-        self.copies, placed = count, single.shardings
+        self.copies = count
+
+    def _placed(self) -> SnapshotState:
+        placed = self.single.shardings
         shardings = SnapshotState(
             step=placed.step,
             members=Member(
                 parameters=jax.tree.map(stacked_sharding, placed.parameters),
                 buffers=jax.tree.map(stacked_sharding, placed.buffers),
                 optimizer=(),
-                frozen_at=NamedSharding(single.mesh, SPLIT),  # type: ignore[arg-type]
+                frozen_at=NamedSharding(self.mesh, SPLIT),  # type: ignore[arg-type]
             ),
             optimizer=placed.optimizer,
         )
-        self.define(jax.eval_shape(self._initial), shardings)
+        return abstract(jax.eval_shape(self.initial), shardings)
 
     # A step ---------------------------------------------------------------------------------------
 
-    def _initial(self, weights: Tree = None) -> SnapshotState:
+    def initial(self, weights: Tree = None) -> SnapshotState:
         first = self.single.initial(weights)
         frozen_at = jnp.full((self.count,), NOT_STARTED, jnp.int32).at[0].set(ACTIVE)
         parameters, buffers = stack_copies((first.parameters, first.buffers), self.count)
@@ -139,7 +141,7 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
             first.step, Member(parameters, buffers, (), frozen_at), first.optimizer
         )
 
-    def _step(self, state: SnapshotState, batch: Batch) -> tuple[SnapshotState, StepMetrics]:
+    def advance(self, state: SnapshotState, batch: Batch) -> tuple[SnapshotState, StepMetrics]:
         number = jnp.minimum(state.step // self._steps_per_cycle, self.count - 1)
         trained, metrics = self.single.update(self._current_member(state), batch)
         member = Member(trained.parameters, trained.buffers, (), jnp.int32(ACTIVE))
@@ -156,10 +158,6 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
         return TrainState(state.step, parameters, buffers, state.optimizer)
 
     # The common interface -------------------------------------------------------------------------
-
-    def parameters(self, state: SnapshotState) -> Tree:
-        """Returns the parameters of the current member, in the layout of the model."""
-        return self.single.parameters(self._current_member(state))
 
     def one_model(self, state: SnapshotState) -> tuple[Tree, Tree]:
         member = self._current_member(state)

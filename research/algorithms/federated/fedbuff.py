@@ -45,9 +45,9 @@ from research.algorithms.asynchronous.engine.virtual_time import (
     ExponentialDurations,
 )
 from research.algorithms.federated.engine.base import AggregationSettings, LocalStepSettings
-from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.method import Client, ClientUpdate, difference
 from research.algorithms.federated.engine.round import FederatedState
+from research.algorithms.federated.engine.run_round import RoundOfRun
 from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import PositiveInt
@@ -83,13 +83,13 @@ class FedBuff(LocalStepSettings, AggregationSettings):
         delta = jax.tree.map(lambda d: scale * d, difference(start, result.parameters))
         return ClientUpdate(result, delta, state=start)
 
-    def functions(self, setup: Setup) -> FederatedFunctions:
+    def engine(self, setup: Setup) -> RoundOfRun:
         arrivals = Arrivals(self.durations, self.concurrent_clients, setup.seed)
-        return BufferedFunctions(self, setup, arrivals)
+        return BufferedRound(self, setup, arrivals)
 
 
-class BufferedFunctions(FederatedFunctions):
-    """Functions of rounds whose clients are the first K that finish."""
+class BufferedRound(RoundOfRun):
+    """Rounds whose clients are the first K that finish."""
 
     def __init__(self, algorithm: FedBuff, setup: Setup, arrivals: Arrivals):
         """`arrivals` has the time at which each slot finishes."""
@@ -145,7 +145,7 @@ class BufferedFunctions(FederatedFunctions):
         """Number of slots."""
         return self.arrivals.workers
 
-    def _load(self, state: FederatedState, info: Batch) -> Tree:
+    def load(self, state: FederatedState, info: Batch) -> Tree:
         is_current = info["staleness"] == 0  # started after the server's last step
 
         def received(slots: jax.Array, current: jax.Array) -> jax.Array:
@@ -154,7 +154,7 @@ class BufferedFunctions(FederatedFunctions):
 
         return jax.tree.map(received, state.clients, state.parameters)
 
-    def _store(
+    def store(
         self, state: FederatedState, info: Batch, client_states: Tree, parameters: Tree
     ) -> Tree:
         last = info["place"][jnp.argmax(info["rank"])]

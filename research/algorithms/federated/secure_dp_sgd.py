@@ -37,11 +37,11 @@ from research.aggregation.secure.discrete_gaussian import MAX_DEVIATION
 from research.aggregation.stages import AggregationContext, StageFunctions, check_chain
 from research.algorithms.federated.engine.example_privacy import (
     ExamplePrivacy,
-    PrivateClientFunctions,
+    PrivateClientRound,
     subkey,
 )
-from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.method import AVERAGING, Client, ClientUpdate, LocalResult
+from research.algorithms.federated.engine.run_round import RoundOfRun
 from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt
@@ -160,10 +160,10 @@ class SecureDPSGD(ExamplePrivacy):
     def optimizer_steps(self, cohorts: Cohorts) -> np.ndarray:
         return np.zeros(len(cohorts.clients), np.int64)  # the server has the optimizer
 
-    def functions(self, setup: Setup) -> FederatedFunctions:
+    def engine(self, setup: Setup) -> RoundOfRun:
         least = max(self.min_clients, self.min_survivors)
         on_server = replace(self, server_optimizer=setup.optimizer, min_clients=least)
-        return SecureFunctions(on_server, setup)
+        return SecureRound(on_server, setup)
 
 
 def majority(clients: int, colluding: int) -> int:
@@ -172,8 +172,8 @@ def majority(clients: int, colluding: int) -> int:
     return (clients + colluding) // 2 + 1
 
 
-class SecureFunctions(PrivateClientFunctions):
-    """Functions of a run that goes on after a round with too few clients."""
+class SecureRound(PrivateClientRound):
+    """The rounds of a run that goes on after a round with too few clients."""
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         return self._many_dropped(metrics)

@@ -29,7 +29,8 @@ Communication: each of n devices sends 2·(n-1)/n times the size of the paramete
 
 from dataclasses import dataclass
 
-from research.algorithms.private.engine.base import Mechanism, PrivateAlgorithm
+from research.algorithms.private.engine.base import PrivateAlgorithm
+from research.algorithms.private.engine.mechanism import Mechanism
 from research.algorithms.private.engine.step import PrivateStep
 from research.base.configuration import InnerShare, PositiveFloat, choices
 from research.data import PoissonBatches, Source

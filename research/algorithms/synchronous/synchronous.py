@@ -10,10 +10,9 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
-from research.algorithms.functions import Functions
+from research.algorithms.engine import Engine
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training, on_shared_batches
-from research.learner import Learner
 from research.parallel.rewrites.offload import Offload
 
 
@@ -25,17 +24,11 @@ class Synchronous(AuditableAlgorithm):
     offloads: ClassVar[tuple[Offload, ...]] = "optimizer", "all"
 
     def build(self, setup: Setup) -> Training:
-        functions = SynchronousFunctions(
-            setup.learner(outside=(), any_order=type(self) is Synchronous)
-        )
-        return on_shared_batches(setup, functions, kind=AuditableTraining)
+        engine = SynchronousEngine(setup.learner(outside=(), any_order=type(self) is Synchronous))
+        return on_shared_batches(setup, engine, kind=AuditableTraining)
 
 
-class SynchronousFunctions(Functions):
-    """Compiled functions of one learner, which gets the whole batch."""
+class SynchronousEngine(Engine):
+    """The engine of one model, which gets the whole batch."""
 
     takes_turns = takes_any_batch = takes_inputs = True
-
-    def __init__(self, single: Learner):
-        super().__init__(single)
-        self.define(single.abstract_state, single.shardings)

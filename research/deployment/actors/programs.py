@@ -20,7 +20,7 @@ import numpy as np
 from safetensors.numpy import load, save
 
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
-from research.algorithms.asynchronous.engine.functions import ServerFunctions
+from research.algorithms.asynchronous.engine.server import ServerEngine
 from research.base import Tree
 from research.deployment.actors.server import Answer, Lease, Push
 from research.deployment.actors.server_run import SentOpening, ServerRun
@@ -86,7 +86,7 @@ class ServerProcess:
         def push(run: ServerRun) -> Answer:
             run.loop.bytes_sent += len(arrays)
             update, buffers = decode(arrays, run.message_arrays)
-            update = run.functions.whole_update(update, run.server.model.parameters)
+            update = run.engine.whole_update(update, run.server.model.parameters)
             now = time.monotonic()
             return run.server.push(worker, epoch, sequence, Push(update, buffers, metrics), now)
 
@@ -98,7 +98,7 @@ class ServerProcess:
             return {"finished": True, "lease": None}, b""
         if (lease := answer.lease) is None:
             return {"finished": answer.finished, "lease": None}, b""
-        arrays = encode((run.functions.sent.take(lease.parameters), lease.buffers))
+        arrays = encode((run.engine.sent.take(lease.parameters), lease.buffers))
         run.loop.bytes_sent += len(arrays)
         content = [lease.epoch, lease.sequence, list(lease.steps)]
         return {"finished": answer.finished, "lease": content}, arrays
@@ -177,20 +177,20 @@ class WorkerProcess:
         run = prepare(sent.load(settings[0]))
         Consumed(*settings[1]).move_data(run, settings[2])
         training, algorithm = run.training, run.experiment.algorithm
-        functions, layout = training.functions, training.batch_layout
+        engine, layout = training.engine, training.batch_layout
         assert isinstance(algorithm, ParameterServerAlgorithm)
-        assert isinstance(functions, ServerFunctions)
+        assert isinstance(engine, ServerEngine)
 
         def batch(step: int) -> dict[str, jax.Array]:
             return layout.place(training.batches.rows(step, layout.local_rows))
 
-        model = functions.single.abstract_state
+        model = engine.single.abstract_state
         # Simulates slow workers, if the config asks for them.
-        extra_time = algorithm.durations.slowdown(number, functions.timeline.workers) - 1
+        extra_time = algorithm.durations.slowdown(number, engine.timeline.workers) - 1
         with jax.set_mesh(run.mesh):
-            worker = Worker(functions, batch)
+            worker = Worker(engine, batch)
             worker.compile()
-            part, parameters = functions.sent, model.parameters
+            part, parameters = engine.sent, model.parameters
             if part.frozen:
                 if (arrays := ask("parameters")) is None:
                     return

@@ -22,7 +22,7 @@ worker's push. If the worker is lost, the steps return to the queue, and the nex
 So each batch is used exactly once.
 
 The pushes update `ServerModel`. It uses the same functions as a simulation in virtual time
-(`ServerFunctions`). It knows neither the time nor which workers are alive.
+(`ServerEngine`). It knows neither the time nor which workers are alive.
 """
 
 import heapq
@@ -34,7 +34,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.asynchronous.engine.functions import ServerFunctions
+from research.algorithms.asynchronous.engine.server import ServerEngine
 from research.algorithms.asynchronous.engine.virtual_time import MergePolicy, staleness_metrics
 from research.base import Tree
 
@@ -90,23 +90,23 @@ class Push(NamedTuple):
 class ServerModel:
     """The server's arrays, and the parameters of each worker."""
 
-    def __init__(self, functions: ServerFunctions, state: Any):
+    def __init__(self, engine: ServerEngine, state: Any):
         """`state` is the initial state of the algorithm, or that of a checkpoint."""
-        self._functions = functions
+        self._engine = engine
         self._server = state.server
         self.buffers = state.buffers
-        stacked = functions.workers_of(state)
+        stacked = engine.workers_of(state)
         self._workers: list[Tree] = [
             jax.tree.map(lambda leaf, n=number: leaf[n], stacked)
-            for number in range(functions.timeline.workers)
+            for number in range(engine.timeline.workers)
         ]
-        shardings = functions.shardings.server
-        self._receive = functions.jit(
-            functions.receive,
-            out_shardings=(shardings, functions.single.shardings.parameters, None),
+        shardings = engine.shardings.server
+        self._receive = engine.single.jit(
+            engine.receive,
+            out_shardings=(shardings, engine.single.shardings.parameters, None),
         )
-        self._merge = functions.jit(functions.merge, out_shardings=shardings)
-        self._stack = jax.jit(_stack, out_shardings=functions.workers_of(functions.shardings))
+        self._merge = engine.single.jit(engine.merge, out_shardings=shardings)
+        self._stack = jax.jit(_stack, out_shardings=engine.workers_of(engine.shardings))
 
     @property
     def parameters(self) -> Tree:
@@ -115,7 +115,7 @@ class ServerModel:
 
     def start_parameters(self, worker: int) -> Tree:
         """Returns the parameters with which `worker` starts its next lease."""
-        if self._functions.workers_fetch:
+        if self._engine.workers_fetch:
             self.fetch(worker)
         return self._workers[worker]
 
@@ -132,9 +132,7 @@ class ServerModel:
             self._server, push.update, lease.parameters, jnp.int32(staleness), step
         )
         self.buffers = push.buffers
-        self._workers[worker] = (
-            self.parameters if self._functions.workers_fetch else worker_parameters
-        )
+        self._workers[worker] = self.parameters if self._engine.workers_fetch else worker_parameters
         return {**push.metrics, **norms}
 
     def merge(self, count: int) -> None:
@@ -144,7 +142,7 @@ class ServerModel:
     def state(self, step: int) -> Any:
         """Returns the state of the algorithm after `step` steps, for a checkpoint."""
         workers = self._stack(*self._workers)
-        return self._functions.state_of(step, self._server, self.buffers, workers)
+        return self._engine.state_of(step, self._server, self.buffers, workers)
 
 
 def _stack(*trees: Tree) -> Tree:

@@ -18,7 +18,7 @@ from typing import Any
 
 import jax
 
-from research.algorithms.asynchronous.engine.functions import ServerFunctions
+from research.algorithms.asynchronous.engine.server import ServerEngine
 from research.base.masking import masked_command
 from research.base.paths import with_absolute_paths
 from research.deployment.actors.server import (
@@ -114,13 +114,13 @@ class _ServerLoop(ActiveRun):
 
     def serve(self, on_applied: Callable[[AppliedPush], None]) -> None:
         """Hands the restored state to the server."""
-        functions, path = self.training.functions, self.folder.path
-        assert isinstance(functions, ServerFunctions)
+        engine, path = self.training.engine, self.folder.path
+        assert isinstance(engine, ServerEngine)
         saved: dict[str, Any] = {
             "step": self.step,
             "version": 0,
             "pending": 0,
-            "sequences": [0] * functions.timeline.workers,
+            "sequences": [0] * engine.timeline.workers,
             "counts": {},
             "staleness": [],
             "queue": {"first": self.step},
@@ -131,13 +131,13 @@ class _ServerLoop(ActiveRun):
         starts = int(read_file(path / "server/starts") or 0) + 1
         write_atomically(path / "server/starts", str(starts))
         self.server = ParameterServer(
-            ServerModel(functions, self.state),
-            SequentialStepQueue(self.end, functions.timeline.period, **saved["queue"]),
+            ServerModel(engine, self.state),
+            SequentialStepQueue(self.end, engine.timeline.period, **saved["queue"]),
             self.end,
-            functions.timeline.workers,
-            functions.timeline.policy,
+            engine.timeline.workers,
+            engine.timeline.policy,
             starts,
-            functions.timeline.maximum_staleness,
+            engine.timeline.maximum_staleness,
             on_applied=on_applied,
         )
         self.server.restore(saved)
@@ -147,7 +147,7 @@ class _ServerLoop(ActiveRun):
         self._pushes = JsonLines(path / "pushes.jsonl")
         self.resources.callback(self._pushes.close)
         self.on_metrics.append(self._add_counts)
-        print_summary(workers=f"{functions.timeline.workers} and a server, each in its own process")
+        print_summary(workers=f"{engine.timeline.workers} and a server, each in its own process")
 
     def compile(self) -> None:
         """Traces a step, to refuse what the workers would. On a mesh, step.json needs its text."""
@@ -211,10 +211,10 @@ class ServerRun:
         with accepting_in(opening.folder.path, opening.given.run.accept) as met:
             setup = opening.prepare(prepare_for_workers)
         setup.training.has_examples = False
-        assert isinstance(setup.training.functions, ServerFunctions)
-        self.functions = setup.training.functions
-        model = self.functions.single.abstract_state
-        self.message_arrays = self.functions.sent.take(model.parameters), model.buffers
+        assert isinstance(setup.training.engine, ServerEngine)
+        self.engine = setup.training.engine
+        model = self.engine.single.abstract_state
+        self.message_arrays = self.engine.sent.take(model.parameters), model.buffers
         """Shapes and shardings of the arrays in a message."""
         self.mesh = setup.mesh
         self.ended = False

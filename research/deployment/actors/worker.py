@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.asynchronous.engine.functions import ServerFunctions, WorkerStep
+from research.algorithms.asynchronous.engine.server import ServerEngine, WorkerStep
 from research.deployment.actors.server import Lease, Push
 from research.learner import Batch
 from research.optimizers.optimizer import SKIPPED_IN_STEP
@@ -15,18 +15,20 @@ from research.optimizers.optimizer import SKIPPED_IN_STEP
 class Worker:
     """A worker with its own mesh and optimizer. Use it within `jax.set_mesh`."""
 
-    def __init__(self, functions: ServerFunctions, batch: Callable[[int], Batch]):
+    def __init__(self, engine: ServerEngine, batch: Callable[[int], Batch]):
         """`batch(step)` returns the batch of a step, on the devices."""
-        self._functions, self._batch = functions, batch
+        self._engine, self._batch = engine, batch
         self._optimizer: Any = None  # it starts at the parameters of the first lease
-        model = functions.single.shardings
-        optimizer = model.optimizer if jax.eval_shape(functions.worker_optimizer) != () else ()
+        model = engine.single.shardings
+        optimizer = model.optimizer if jax.eval_shape(engine.worker_optimizer) != () else ()
         shardings = WorkerStep(model.parameters, model.buffers, optimizer, None)  # type: ignore[arg-type]
-        self._step = functions.jit(functions.worker_step, donate_argnums=2, out_shardings=shardings)
+        self._step = engine.single.jit(
+            engine.worker_step, donate_argnums=2, out_shardings=shardings
+        )
 
     def compile(self) -> None:
         """Compiles the training step before the first lease. Discards the result of the step."""
-        state, optimizer = self._functions.single.init(), self._functions.worker_optimizer()
+        state, optimizer = self._engine.single.init(), self._engine.worker_optimizer()
         arguments = (state.parameters, state.buffers, optimizer, self._batch(0), jnp.int32(0))
         jax.block_until_ready(self._step(*arguments))
 
@@ -34,7 +36,7 @@ class Worker:
         """Computes the steps of `lease` and returns the worker's push."""
         update, buffers, all_metrics = lease.parameters, lease.buffers, []
         if self._optimizer is None:
-            self._optimizer = self._functions.worker_optimizer(lease.parameters)
+            self._optimizer = self._engine.worker_optimizer(lease.parameters)
         for step in lease.steps:
             update, buffers, self._optimizer, metrics = self._step(
                 update, buffers, self._optimizer, self._batch(step), jnp.int32(step)

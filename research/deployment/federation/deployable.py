@@ -18,8 +18,10 @@ from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
 from research.algorithms.federated.engine.base import FederatedAlgorithm
-from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.round import FederatedState
+from research.algorithms.federated.engine.run_round import RoundOfRun
+from research.algorithms.federated.engine.training import FederatedTraining
+from research.algorithms.training import Training
 from research.base.configuration import option_name
 from research.base.file_status import exists, is_dir, is_file
 from research.base.plain_text import listed
@@ -209,24 +211,25 @@ PARAMETERS, BUFFERS, STEP = "0/", "1/", "2"
 
 
 def write_start(
-    path: Path, place: str, functions: FederatedFunctions, new_layers: Sequence[str]
+    path: Path, place: str, training: FederatedTraining, new_layers: Sequence[str]
 ) -> None:
     """Writes the weights at `place` into the folder `path`.
 
     Raises UserError if there are none, or if they lack other parameters than `new_layers`.
     """
-    single = functions.single.abstract_state
-    if functions.algorithm.num_server_models() is not None:
+    engine = training.engine
+    single = engine.single.abstract_state
+    if engine.algorithm.num_server_models() is not None:
         raise UserError(
             "--run.initialize-from gives all models of the server the same weights, and this "
             "algorithm needs different ones: leave it out"
         )
     like = single.parameters, single.buffers
     try:
-        if not (arrays := _read_weights(place, functions)):
+        if not (arrays := _read_weights(place, engine)):
             raise ValueError("it has no arrays")
         if missing := to_arrays(jax.tree.map(np.ndim, like)).keys() - arrays.keys():
-            state = functions.init()
+            state = training.programs.init()
             initial = to_arrays((state.parameters, state.buffers))
             arrays |= {name: initial[name] for name in missing}
         to_tree(arrays, like)
@@ -250,7 +253,7 @@ def write_start(
     write_private(path / START, encode(SiteMessage("model", {}, arrays)))
 
 
-def _read_weights(place: str, functions: FederatedFunctions) -> dict[str, np.ndarray]:
+def _read_weights(place: str, engine: RoundOfRun) -> dict[str, np.ndarray]:
     """Returns the parameters and buffers of a federation, or of any other start of a run."""
     path = Path(place).expanduser()
     if exists(path / "server" / "federation.json"):
@@ -258,8 +261,8 @@ def _read_weights(place: str, functions: FederatedFunctions) -> dict[str, np.nda
     start = find_start(str(path))
     if start.step is not None or start.kind == "orbax":
         given = Experiment().replace(initialize_from=str(path))
-        found = flatten_dict(initial_weights(given, functions.single) or {})
-        state = functions.single.abstract_state
+        found = flatten_dict(initial_weights(given, engine.single) or {})
+        state = engine.single.abstract_state
         parts = (flatten_dict(state.parameters), flatten_dict(state.buffers))
         return to_arrays([unflatten_dict({k: found[k] for k in p if k in found}) for p in parts])
     if exists(path / "federation.json") or exists(path / SUBMISSION):
@@ -268,23 +271,22 @@ def _read_weights(place: str, functions: FederatedFunctions) -> dict[str, np.nda
         with own_source(RunFolder.existing(path)):
             run = LoadedRun(RunFolder(path))
             with jax.set_mesh(run.mesh):
-                parameters = run.functions.parameters(run.state)
+                parameters = run.engine.parameters(run.state)
                 return to_arrays((parameters, getattr(run.state, "buffers", ())))
     if path.suffix == ".safetensors" or is_file(path):
         arrays: Mapping[str, np.ndarray] = load_file(path)
         if STEP in arrays:  # the model of a federation
             return {name: array for name, array in arrays.items() if name != STEP}
         return {PARAMETERS + name: array for name, array in arrays.items()}
-    return to_arrays((pretrained_weights(place, functions, functions.abstract_state.parameters),))
+    return to_arrays((pretrained_weights(place, engine, engine.abstract_state.parameters),))
 
 
-def started(
-    functions: FederatedFunctions, path: Path, experiment: Experiment | None = None
-) -> FederatedState:
+def started(training: Training, path: Path, experiment: Experiment | None = None) -> FederatedState:
     """Returns the initial state, with the weights in the folder `path` if it has any, and
     otherwise with those of the base of `experiment`."""
+    single = training.engine.single
     if not exists(path / START):
-        return functions.init(experiment and initial_weights(experiment, functions.single))
-    single = functions.single.abstract_state
-    parts = to_tree(read_file(path / START).arrays, (single.parameters, single.buffers))
-    return functions.init(unflatten_dict(flatten_dict(parts[0]) | flatten_dict(parts[1])))
+        return training.programs.init(experiment and initial_weights(experiment, single))
+    like = single.abstract_state.parameters, single.abstract_state.buffers
+    parts = to_tree(read_file(path / START).arrays, like)
+    return training.programs.init(unflatten_dict(flatten_dict(parts[0]) | flatten_dict(parts[1])))

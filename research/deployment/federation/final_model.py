@@ -16,7 +16,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.algorithms.programs import Programs
+from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.base.file_status import exists
 from research.base.private_folders import write_private
 from research.data import Dataset
@@ -74,11 +75,11 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
             )
     with own_source(folder.run):
         setup = setup_of_server(experiment, folder.sites)
-    functions: Any = setup.training.functions
+    engine: Any = setup.training.engine
     if personal:  # a single model, also if the server has several
-        functions = SynchronousFunctions(functions.single)
+        engine = SynchronousEngine(engine.single)
     with jax.set_mesh(setup.mesh):
-        state = functions.init()
+        state = Programs(engine).init()
         like = state.parameters, state.buffers, state.step
         try:
             parameters, buffers, step = to_tree(read_file(file).arrays, like)
@@ -90,7 +91,7 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
     if not personal and exists(folder.path / RECEIPT):
         check_file_of_model(file, read_receipt(folder))
     state = state._replace(parameters=parameters, buffers=buffers)
-    return TrainedModel(functions, setup.mesh, state, int(step), lambda: _schema_in(folder.path))
+    return TrainedModel(engine, setup.mesh, state, int(step), lambda: _schema_in(folder.path))
 
 
 def guarantee_of_site(path: Path, step: int, personal: bool = False) -> dict[str, Any] | None:

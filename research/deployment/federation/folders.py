@@ -309,7 +309,7 @@ def _write_experiment(
             save_experiment(with_noise(experiment, training.algorithm), folder)
         if place is not None:
             with jax.set_mesh(training.setup.mesh):
-                write_start(folder.path, place, training.functions, experiment.run.new_layers)
+                write_start(folder.path, place, training, experiment.run.new_layers)
 
 
 def submit(

@@ -7,8 +7,9 @@ import jax
 import numpy as np
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy, without_count
-from research.algorithms.federated.engine.functions import FederatedTraining, split_client_info
 from research.algorithms.federated.engine.round import ClientResults
+from research.algorithms.federated.engine.run_round import split_client_info
+from research.algorithms.federated.engine.training import FederatedTraining
 from research.base.configuration import nearest, option_name
 from research.data.dataset import SPLITS
 from research.data.federated.one_site import (
@@ -52,16 +53,16 @@ def setup_of_server(
 
 def results_of_site(training: FederatedTraining, site: int = 0) -> ClientResults:
     """Returns the shapes of what a single site sends after its local steps."""
-    functions = training.functions
+    engine = training.engine
     info, data = split_client_info(training.batches.of_clients(0, np.array([site])))
-    state = functions.abstract_state
+    state = engine.abstract_state
     client_states = jax.tree.map(
         lambda table: jax.ShapeDtypeStruct((1, *table.shape[1:]), table.dtype), state.clients
     )
     if isinstance(training.algorithm, ExamplePrivacy):  # its state is a secret
         size = sum(leaf.size for leaf in jax.tree.leaves(state.parameters))
         client_states = training.algorithm.secret_of(bytes(KEY_BYTES), site, size)[None]
-    results, _ = functions.jit(functions.run_clients).eval_shape(state, info, client_states, data)
+    results, _ = engine.single.jit(engine.run_clients).eval_shape(state, info, client_states, data)
     return without_count(results)
 
 
@@ -77,10 +78,10 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
     assert isinstance(training, FederatedTraining)
     if (base := experiment.run.initialize_from) is not None:
         check_tokenizer(base, setup.data)
-        _check_base(base, training.functions.single)
+        _check_base(base, training.engine.single)
     with jax.set_mesh(setup.mesh):
         check_trainable(training, experiment.algorithm)
-        if mixes_conversations(training.functions.single):
+        if mixes_conversations(training.engine.single):
             raise UserError(
                 "the model reads no `documents`, so packed conversations would see each other: "
                 "use --data.pack False"
@@ -90,7 +91,7 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
             _check_criterion(training, str(experiment.run.keep_best))
         if training.account is not None:
             steps = experiment.run.steps if isinstance(training.algorithm, ExamplePrivacy) else 1
-            if (last := training.account.last_step(training.functions.init(), 0, steps)) < steps:
+            if (last := training.account.last_step(training.programs.init(), 0, steps)) < steps:
                 raise UserError(
                     f"the budget of the sites ends after round {last} of {steps}: use --run.steps "
                     f"{last}, or --algorithm.noise-multiplier None"
@@ -108,7 +109,7 @@ def _check_base(place: str, learner: Learner) -> None:
 def _check_criterion(training: FederatedTraining, setting: str) -> None:
     """Raises UserError if the evaluations of the server will not have the metric of a setting."""
     name = Criterion.of(setting).name.removeprefix(PREFIX)
-    if name not in (names := list(training.evaluate(training.functions.init(), "validation"))):
+    if name not in (names := list(training.evaluate(training.programs.init(), "validation"))):
         raise UserError(f"--run.keep-best {name} is no metric of this run: {nearest(name, names)}")
 
 
@@ -119,7 +120,7 @@ def check_can_grow(experiment: Experiment, names: tuple[str, ...], new: str) -> 
     if getattr(algorithm, "privacy", None) is not None:
         raise UserError(f"the agreed noise is for {len(names)} sites, so none can be added: {fix}")
     before, after = (
-        jax.tree.map(np.shape, rehearse(experiment, sites).functions.abstract_state.server)
+        jax.tree.map(np.shape, rehearse(experiment, sites).engine.abstract_state.server)
         for sites in (names, (*names, new))
     )
     if algorithm.weighs_participation or before != after:

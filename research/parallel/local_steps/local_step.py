@@ -191,6 +191,8 @@ class LocalStep:
         axes = batch_axes(whole, arrays, num_state)
         if steps.parts > 1:
             axes = with_further_batches(whole, arrays, num_state, axes, steps.parts)
+        self.parts = steps.parts
+        """The number of equal parts of the user's batch, of which it takes one."""
         self._call = _part_of(call, axes, steps.parts)
         flow = self._flow_of_part(whole, steps.parts)
         self.roles = roles = Roles(flow, self._call, steps.positions)

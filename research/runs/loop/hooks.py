@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
-from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.base import Tree
 from research.base.formats import Json
 from research.data.stream_batches import StreamBatches
@@ -94,8 +94,8 @@ class ActiveRun(Loop):
         self.setup, self.unit = setup, setup.data.unit
         if not self.training.has_examples:  # a round at sites has ended when its step returns
             self.in_flight = 0
-        self.order = self.training.functions.single.order
-        self.orders = self.training.functions.single.orders
+        self.order = self.training.engine.single.order
+        self.orders = self.training.engine.single.orders
         self.consumed: Consumed  # known when the state is restored
         self.unlogged: Record | None = None  # of the restored step, if it lacks its evaluation
         self.is_private = self.training.account is not None
@@ -121,7 +121,7 @@ class ActiveRun(Loop):
             return self.checkpoints.restore(
                 abstract,
                 warn_of_failure,
-                model=lambda: self.training.functions.single.descriptions,
+                model=lambda: self.training.engine.single.descriptions,
                 find_flaw=new_nan,
                 first_state=self.setup.untrained_state,
             )
@@ -277,8 +277,8 @@ def _continue_bytes(run: ActiveRun) -> None:
 
 
 def _call_user(run: ActiveRun) -> None:
-    if functions := run.setup.experiment.callbacks:
-        run.track(callbacks := Callbacks(functions, run.checkpoints, run.stop))
+    if engine := run.setup.experiment.callbacks:
+        run.track(callbacks := Callbacks(engine, run.checkpoints, run.stop))
         run.on_saved.append(lambda _: callbacks.report_checkpoints())
 
 
@@ -290,13 +290,13 @@ or a reason to stop the run."""
 class Callbacks:
     """Calls the user's functions after each logged step, like a tracker."""
 
-    def __init__(self, functions: Sequence[Callback], checkpoints: Checkpoints, stop: StopRequest):
-        self._functions, self._checkpoints, self._stop = functions, checkpoints, stop
+    def __init__(self, engine: Sequence[Callback], checkpoints: Checkpoints, stop: StopRequest):
+        self._engine, self._checkpoints, self._stop = engine, checkpoints, stop
         self._reported = set(checkpoints.complete())
 
     def log(self, record: Record) -> None:
         """Reports the metrics of a step, and the checkpoints that are complete by now."""
-        for function in self._functions:
+        for function in self._engine:
             self._call(function, dict(record))
         self.report_checkpoints()
 
@@ -305,7 +305,7 @@ class Callbacks:
         steps = self._checkpoints.regular() - self._reported
         for step in sorted(steps):
             path = str(self._checkpoints.folder / str(step))
-            for function in self._functions:
+            for function in self._engine:
                 self._call(function, {"step": step, "checkpoint": path})
         self._reported |= steps
 
@@ -346,7 +346,7 @@ def _score_tasks(run: ActiveRun) -> None:
         experiment=setup.experiment,
         specification=setup.data.specification,
         mesh=setup.mesh,
-        functions=setup.training.functions,
+        engine=setup.training.engine,
         tokenizer=setup.data.tokenizer,
         rows_at_once=setup.training.rows_at_once,
     )
@@ -400,18 +400,18 @@ def results_of(
     function: Callable[..., Any], setup: RunSetup, state: Any, step: int, taken: Container[str]
 ) -> dict[str, float | Medium]:
     """Calls `function` with the trained module. Its random numbers are the same each time."""
-    functions, who = setup.training.functions, f"on_evaluation {described(function)}"
-    modules, infers = functions.modules(state), switches_fields(functions.single.loss, train=False)
+    engine, who = setup.training.engine, f"on_evaluation {described(function)}"
+    modules, infers = engine.modules(state), switches_fields(engine.single.loss, train=False)
 
     def call(held: Any, step: jax.Array, key: jax.Array) -> Any:
-        modules = list(held) if functions.is_ensemble else [held]
+        modules = list(held) if engine.is_ensemble else [held]
         with ExitStack() as stack, at_step(step):
             for module in modules:
                 stack.enter_context(in_mode(module, train=False, infers=infers))
                 stack.enter_context(translating_constraints(stated_axes(module)))
-            return function(modules if functions.is_ensemble else held, Context(False, key=key))
+            return function(modules if engine.is_ensemble else held, Context(False, key=key))
 
-    held = nnx.List(modules) if functions.is_ensemble else modules[0]
+    held = nnx.List(modules) if engine.is_ensemble else modules[0]
     key = jax.random.fold_in(jax.random.key(setup.experiment.run.seed), 3)
     with explaining("on_evaluation", function):
         found = call_sharded(call, held, jnp.int32(step), key)
@@ -498,7 +498,7 @@ def _follow_stream(run: ActiveRun) -> None:
 
 def _feed_numpy(run: ActiveRun) -> None:
     """Spares a single CPU device `device_put`, which takes a sixth of a small MLP's step."""
-    is_plain = type(run.training.functions) is SynchronousFunctions
+    is_plain = type(run.training.engine) is SynchronousEngine
     run.training.feeds_numpy = is_plain and run.setup.mesh.size == 1 and platform() == "cpu"
 
 
@@ -551,17 +551,17 @@ def _measure_steps(run: ActiveRun) -> None:
 
 
 def _sample_text(run: ActiveRun) -> None:
-    learner = run.training.functions.single
+    learner = run.training.engine.single
     if learner.has_own_objective and not learner.structure.is_model:
         return  # only the user knows how to call this module
     tokenizer, tokens = run.setup.data.tokenizer, run.config.sample_tokens
     if run.is_finished and run.step and tokens and tokenizer is not None:
         run.progress.enter("sampling")
         keys = keys_of_texts(jax.random.key(run.config.seed), 1)
-        functions = run.training.functions
-        generator = Generator(functions.model, functions.jit)
-        shortest, _ = context_limits(run.setup.experiment.model, functions.specification)
-        limits = shortest, functions.specification.shape[0]
+        engine = run.training.engine
+        generator = Generator(engine.model, engine.single.jit)
+        shortest, _ = context_limits(run.setup.experiment.model, engine.single.specification)
+        limits = shortest, engine.single.specification.shape[0]
         try:
             # Nobody has asked for the speed of this one text, so a missing cache gets no warning.
             with run.stop.interrupting(run.step), silenced():

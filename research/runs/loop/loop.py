@@ -90,7 +90,7 @@ class Steps(Recorder):
     def _take_step(self, batch: Any) -> dict[str, Any]:
         step = self.step + 1
         is_measured = step >= self.end or self._is_logged(step) or is_recorded(self.config, step)
-        before = self.training.functions.metrics_before(step, self.state) if is_measured else {}
+        before = self.training.engine.metrics_before(step, self.state) if is_measured else {}
         self.state, metrics = self.step_function(self.state, batch)
         self.step = step
         if is_measured:
@@ -99,17 +99,17 @@ class Steps(Recorder):
 
     def _check_algorithm(self, step: int, values: dict[str, float]) -> None:
         """Raises RunError if the algorithm cannot continue, and names the mishaps of a step."""
-        functions = self.training.functions
-        for name in functions.undefined_metrics(values):
+        engine = self.training.engine
+        for name in engine.undefined_metrics(values):
             del values[name]
-        if (reason := functions.stop_reason(values | {"step": step})) is not None:
+        if (reason := engine.stop_reason(values | {"step": step})) is not None:
             raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
         for name in COUNTED:
             number = values.get(name, 0)
             if number > self._counts.get(name, number if self._start else 0):
                 inform(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
             self._counts[name] = number
-        if (note := functions.step_warning(values)) is not None:
+        if (note := engine.step_warning(values)) is not None:
             self._noted[note] += 1
             times = self._noted[note]
             if times.bit_count() == 1:  # the 1st, 2nd, 4th, 8th, ... time
@@ -241,7 +241,7 @@ class Loop(Steps, OpenRun):
 def end_at_failed_checks(loop: Steps) -> None:
     """Lets the loop raise Diverged if an algorithm excludes a client, a replica or a member whose
     examples fail a guard of the model. The metrics of such a step are finite."""
-    functions = loop.training.functions
+    engine = loop.training.engine
     batches: dict[int, Batch] = {}  # of the steps whose metrics are pending
     counts: list[float] = []  # of the excluded models, each time that their number has grown
 
@@ -252,11 +252,11 @@ def end_at_failed_checks(loop: Steps) -> None:
         batch = batches.pop(step)
         excluded = sum(values.get(name, 0) for name in COUNTED)
         has_grown = excluded > max(counts[-1:], default=0)
-        if not (has_grown and functions.single.traits.has_checks):  # the traits take a trace
+        if not (has_grown and engine.single.traits.has_checks):  # the traits take a trace
             return
         # A simulation of failures excludes clients in every round, and each search compiles.
         is_searched = len(counts).bit_count() <= 1  # the 1st, 2nd, 3rd, 5th, 9th, ... time
-        if is_searched and (complaint := Probe(functions).failed_check(loop.state, batch)):
+        if is_searched and (complaint := Probe(engine).failed_check(loop.state, batch)):
             raise Diverged(
                 f"step {step}: {complaint}; {loop._what_is_kept()}: correct the examples"
             )
@@ -268,13 +268,13 @@ def end_at_failed_checks(loop: Steps) -> None:
 
 def log_layers(loop: Steps, records: Sequence[Record], probe: Probe | None = None) -> None:
     """Adds the norms of layers and the noise scale to the logged steps that follow `records`."""
-    log = LayerLog(probe or Probe(loop.training.functions), records)
+    log = LayerLog(probe or Probe(loop.training.engine), records)
     samples: list[Sample] = []  # of the last step, if it or the next one is logged
     measured, costly = dict[int, Any](), dict[int, Any]()
 
     def before(batch: Any) -> None:
         if is_recorded(loop.config, step := loop.step + 1):
-            costly[step] = loop.training.functions.costly_metrics(loop.state, batch)
+            costly[step] = loop.training.engine.costly_metrics(loop.state, batch)
         if any(is_recorded(loop.config, loop.step + ahead) for ahead in (1, 2)):
             is_logged = is_recorded(loop.config, loop.step + 1)
             samples[:] = [log.before(loop.state, batch, *samples[:is_logged])]
@@ -310,7 +310,7 @@ def name_diverged_layer(loop: Loop, new_state: Callable[[], State]) -> None:
             seconds = (time.perf_counter() - began) / (loop.step - first)
             checkpoints.wait()
             step, loop.state = checkpoints.latest(), None
-            shapes, single = training.functions.abstract_state, training.functions.single
+            shapes, single = training.engine.abstract_state, training.engine.single
             is_slow = on_process_0(lambda: seconds * (failed - 1 - (step or 0)) > REPEAT_SECONDS)
             if is_slow:
                 stepper = f"research.Stepper({str(loop.folder.path)!r})"
@@ -323,7 +323,7 @@ def name_diverged_layer(loop: Loop, new_state: Callable[[], State]) -> None:
                 step, state = checkpoints.restore(
                     shapes, model=lambda: single.descriptions, first_state=new_state
                 )
-            probe = Probe(training.functions)
+            probe = Probe(training.engine)
             if is_slow:  # a bad input fails a check with earlier weights too
                 with closing(training.feed(failed - 1)) as feed:  # type: ignore[type-var]
                     found["finding"] = probe.failed_check(state, next(feed)) or found["finding"]

@@ -31,7 +31,7 @@ import numpy as np
 from flax import linen, nnx
 from jax.experimental import io_callback
 
-from research.algorithms import Functions
+from research.algorithms import Engine
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
@@ -138,14 +138,14 @@ class Probe:
     """The programs that look into the states of `functions`. Call them within its mesh. With
     several processes, all must call them."""
 
-    def __init__(self, functions: Functions):
-        self.functions, self.learner = functions, functions.single
-        whole, placed = functions.replicated, self.learner.shardings._replace(optimizer=())
+    def __init__(self, engine: Engine):
+        self.engine, self.learner = engine, engine.single
+        whole, placed = engine.replicated, self.learner.shardings._replace(optimizer=())
 
         def copy(state: Any) -> TrainState:
-            return jax.tree.map(jnp.copy, TrainState(state.step, *functions.one_model(state), ()))
+            return jax.tree.map(jnp.copy, TrainState(state.step, *engine.one_model(state), ()))
 
-        self.model = functions.jit(copy, out_shardings=placed)
+        self.model = engine.single.jit(copy, out_shardings=placed)
         """`model(state)`: a copy of `Functions.one_model`, which outlives a step."""
         self.norms = jax.jit(lambda tree: jnp.sqrt(self._squares(tree)), out_shardings=whole)
         """`norms(tree)`: the norm of each of the `layers`, for a tree like the parameters."""
@@ -195,15 +195,17 @@ class Probe:
         """Returns the gradient of the mean loss over a step's `batch` for a result of `model`, and
         the number of its examples."""
         if self._gradient_program is None:
-            results = self.learner.shardings.parameters, self.functions.replicated
-            lowered = self.functions.jit(self._gradient, out_shardings=results).lower(model, batch)
+            results = self.learner.shardings.parameters, self.engine.replicated
+            lowered = self.engine.single.jit(self._gradient, out_shardings=results).lower(
+                model, batch
+            )
             deterministic = self.learner.compiler.deterministic
             self._gradient_program = compile_on_all_processes(lowered, deterministic)
         return self._gradient_program(model, batch)
 
     def _gradient(self, model: TrainState, batch: Batch) -> tuple[Tree, jax.Array]:
         parameters, buffers = model.parameters, model.buffers
-        batches, key = self.functions.plain_batches(batch), self.learner.key(model.step)
+        batches, key = self.engine.plain_batches(batch), self.learner.key(model.step)
         count, rows = jax.tree.leaves(batches)[0].shape[:2]
         examples = jnp.sum(~batches["padding"]) if "padding" in batches else jnp.int32(count * rows)
         if count == 1:
@@ -244,14 +246,14 @@ class Probe:
     def drift(self, state: Any, batch: Batch) -> "pandas.DataFrame":
         """Returns the distance of each of `Functions.local_models` from their mean, with a row for
         each layer and a column for each model. Raises UserError if there is one model."""
-        numbers, distances = to_host(self._drift(self.functions.on_devices(state, batch), batch))
+        numbers, distances = to_host(self._drift(self.engine.on_devices(state, batch), batch))
         pairs = sorted(zip(numbers.tolist(), distances, strict=True), key=lambda pair: pair[0])
         return _table({number: column for number, column in pairs if number >= 0}, self.layers)
 
     @cached_property
     def _drift(self) -> Any:
         def distances(state: Any, batch: Batch) -> tuple[jax.Array, jax.Array]:
-            if (found := self.functions.local_models(state, batch)) is None:
+            if (found := self.engine.local_models(state, batch)) is None:
                 raise UserError(
                     "drift() compares replicas, workers, members or clients, but this algorithm "
                     "trains one model: use another one, such as DiLoCo or FedAvg"
@@ -265,7 +267,7 @@ class Probe:
 
             return numbers, jnp.sqrt(jax.vmap(self._squares)(jax.tree.map(centered, models)))
 
-        return self.functions.jit(distances, out_shardings=self.functions.replicated)
+        return self.engine.single.jit(distances, out_shardings=self.engine.replicated)
 
     # Activations ----------------------------------------------------------------------------------
 
@@ -286,12 +288,12 @@ class Probe:
             else:
                 forward(module, inputs_of(module, batch))
 
-        functions = self.functions
-        model = functions.one_model if functions.is_ensemble else functions._evaluated
+        engine = self.engine
+        model = engine.evaluated
         watcher = Watcher(patterns, lambda given, result: result)
         calls = defaultdict(list)
         # Only process 0 would see the outputs, and the axis `context` reorders the tokens.
-        may_shard = jax.process_count() == functions.mesh.shape["context"] == 1
+        may_shard = jax.process_count() == engine.mesh.shape["context"] == 1
         for name, result in self._watch(watcher, call, model, state, lambda _: [batch], may_shard)[
             0
         ]:
@@ -318,7 +320,7 @@ class Probe:
         A sharded model stays on its devices if it can, and then only process 0 sees anything."""
         learner = self.learner
         placed = learner.shardings.parameters, learner.shardings.buffers
-        if self.functions.copies or not isinstance(state, TrainState):  # this makes a copy
+        if self.engine.copies or not isinstance(state, TrainState):  # this makes a copy
             model = learner.jit(model, out_shardings=placed)
         arrays = jax.tree.map(fetched, (learner.frozen.values, *model(state), state.step))
 
@@ -352,9 +354,9 @@ class Probe:
 
         `after()` returns the next state. It is called last, so it may overwrite `state`.
         """
-        is_plain = isinstance(state, TrainState) and not self.functions.copies
+        is_plain = isinstance(state, TrainState) and not self.engine.copies
         model_of = (lambda state: state._replace(optimizer=())) if is_plain else self.model
-        seen, complaint = self._watch_training(state, batch, self.functions.plain_batches)
+        seen, complaint = self._watch_training(state, batch, self.engine.plain_batches)
         model = model_of(state)
         names, last, calls = [name for name, _ in seen], None, Counter[str]()
         if layer := self._first_bad(self.norms(model.parameters), names):
@@ -386,7 +388,7 @@ class Probe:
 
     def failed_check(self, state: Tree, batch: Batch) -> str | None:
         """Returns the message of the first of the model's own checks that `batch` fails."""
-        _, complaint = self._watch_training(state, batch, self.functions.every_batch)
+        _, complaint = self._watch_training(state, batch, self.engine.every_batch)
         return complaint
 
     def _watch_training(
@@ -394,8 +396,8 @@ class Probe:
     ) -> tuple[list[tuple[str, tuple[Any, Any]]], str | None]:
         """Returns each call of a layer in a step, and whether its input and output are finite.
         Also returns the `failed_check`."""
-        learner, functions = self.learner, self.functions
-        batches = to_host(functions.jit(batches_of)(batch))
+        learner, engine = self.learner, self.engine
+        batches = to_host(engine.single.jit(batches_of)(batch))
         count, rows = jax.tree.leaves(batches)[0].shape[:2]
         step = int(state.step)
 
@@ -421,7 +423,7 @@ class Probe:
             return next((n for n, (_, flags) in enumerate(seen) if not flags[1]), math.inf)
 
         watcher = Watcher(["*"], lambda given, result: (_is_finite(given), _is_finite(result)))
-        watched = self._watch(watcher, call, functions.one_model, state, pieces)
+        watched = self._watch(watcher, call, engine.one_model, state, pieces)
         first = min(watched, key=first_bad_call)
         calls = on_process_0(lambda: [(name, (bool(a), bool(b))) for name, (a, b) in first])
         return calls, on_process_0(lambda: next(iter(complaints), None))

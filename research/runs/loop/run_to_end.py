@@ -92,12 +92,12 @@ def running(
 
 def _restore(run: ActiveRun, restoring: bool) -> None:
     """Gives the run its state."""
-    setup, functions = run.setup, run.training.functions
+    setup, engine = run.setup, run.training.engine
     check_devices(setup.mesh)
     create = partial(new_state, setup, with_step=not restoring and run.end > 0)
-    run.restore(functions.abstract_state, create, restoring)
+    run.restore(engine.abstract_state, create, restoring)
     if restoring:
-        run.state = functions.with_settings(run.state)
+        run.state = engine.with_settings(run.state)
         with spinner("restoring"):
             setup.read_base()
     run.start_uploads()
@@ -124,7 +124,7 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
         print_summary(compiled=f"in {training.compiling_seconds:.1f} s")
-        if training.functions.single.compiler.skips_padding:
+        if training.engine.single.compiler.skips_padding:
             print_summary(padding=f"a step skips about {training.saving.share:.0%} of its tokens")
 
 
@@ -136,10 +136,10 @@ def _start(run: ActiveRun) -> Iterator[bool]:
 
 
 def _print_introduction(run_setup: RunSetup) -> None:
-    mesh, functions = run_setup.mesh, run_setup.training.functions
+    mesh, engine = run_setup.mesh, run_setup.training.engine
     # those of a single one of several models
-    trained = functions.single.own_shapes
-    model = functions.jit(functions.parameters).eval_shape(functions.abstract_state)
+    trained = engine.single.own_shapes
+    model = engine.single.jit(engine.parameters).eval_shape(engine.abstract_state)
     devices = f"{mesh.size} {mesh.devices.flat[0].device_kind} device{'s' if mesh.size > 1 else ''}"
     if mesh.size < jax.device_count():
         devices += f" (of {jax.device_count()})"

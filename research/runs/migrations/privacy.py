@@ -77,7 +77,7 @@ def _noisy_labels(experiment: Any, deviation: float, seed: int) -> np.ndarray:
     votes = predict_all(
         teacher,
         data.validation,
-        lambda state, batch: count_votes(teacher.functions.predict(state, batch).log_probabilities),
+        lambda state, batch: count_votes(teacher.engine.predict(state, batch).log_probabilities),
     )
 
     def noise(example: Any) -> jax.Array:

@@ -38,7 +38,7 @@ def faults_of_earlier_steps(setup: RunSetup, folder: RunFolder) -> Iterator[str]
     launches = [*environment.get("earlier", ()), environment]
     devices = max(launch.get("devices", setup.mesh.size) for launch in launches)
     axes = {axis for config in configs for axis in _axes_between_units(config, devices)}
-    if axes and _reaches(setup.training.functions.single, axes):
+    if axes and _reaches(setup.training.engine.single, axes):
         yield CROSSED_DEVICES
     if any(map(_allows_ghost, configs)) and _had_ghost_clipping(setup):
         yield UNPROVEN_GHOST
@@ -47,7 +47,7 @@ def faults_of_earlier_steps(setup: RunSetup, folder: RunFolder) -> Iterator[str]
 def _had_ghost_clipping(setup: RunSetup) -> bool:
     """Returns whether a user's model is one that these versions gave ghost clipping: a subclass of
     `Model` whose parameters all belong to linear layers and convolutions."""
-    learner = setup.training.functions.single
+    learner = setup.training.engine.single
     if not learner.structure.is_model or not any(own_parts((setup.experiment.model,))):
         return False
     state = learner.abstract_state

@@ -43,7 +43,7 @@ def origins_of_code(setup: RunSetup) -> list[Origin]:
     origins = given_arrays(experiment.to_json())
     programs = _programs(setup, has_given_arrays=bool(origins))
     traced = [getattr(experiment, name) for name in TRACED_CODE]
-    known = partial(constants_of_libraries, experiment, setup.training.functions.single)
+    known = partial(constants_of_libraries, experiment, setup.training.engine.single)
     origins += origins_in_programs(programs, traced, known)
 
     transforms = [getattr(experiment.data, name, None) for name in TRANSFORMS]
@@ -57,7 +57,7 @@ def origins_of_code(setup: RunSetup) -> list[Origin]:
 
 def _programs(setup: RunSetup, has_given_arrays: bool) -> Iterator[Program]:
     """Yields each program in which the user's code runs."""
-    experiment, learner = setup.experiment, setup.training.functions.single
+    experiment, learner = setup.experiment, setup.training.engine.single
     # Given arrays may be huge, and share their declaration with all else in the initialization.
     if not _is_built_in(experiment.model) and not has_given_arrays:
         yield Program("the initialization", partial(_initialization, setup))
@@ -100,7 +100,7 @@ def _initialization(setup: RunSetup) -> Jaxpr:
 
 def _loss(setup: RunSetup, train: bool) -> Trace:
     """Returns a trace of the model with its loss, whose first output is the differentiated sum."""
-    learner = setup.training.functions.single
+    learner = setup.training.engine.single
 
     def totals(module: nnx.Module, batch: Batch) -> Tree:
         sums, extras = totals_of(learner.loss, module, batch, train)

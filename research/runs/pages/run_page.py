@@ -164,7 +164,7 @@ class RunPage(LivePage):
         if training is not None and not self._folder.loss():
             self._undrawn = None
             with errors_as_warnings("the pictures of the mesh were not drawn"):
-                _draw_mesh(self._folder.path, training.functions, dict(training.setup.mesh.shape))
+                _draw_mesh(self._folder.path, training.engine, dict(training.setup.mesh.shape))
         super()._write(state)
 
     def _content(self, state: str) -> Json:
@@ -238,7 +238,7 @@ def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, 
         "messages": sorted(messages.values(), key=lambda message: -message["bytes"]),
         "bytes_per_step": [*earlier, *sent],
     }
-    content["parameters"] = training.functions.structure.num_parameters
+    content["parameters"] = training.engine.single.structure.num_parameters
     with errors_as_warnings("the FLOPs of this run were not counted"):
         flops = _flops_per_unit(training)
         # The steps of a version that counted none have had the same model.
@@ -254,23 +254,23 @@ def _flops_per_unit(training: Training) -> float:
     """Returns the FLOPs of the gradient for a token or an example. They are those of the model as
     it is written, so they are the same on every mesh, and with remat."""
     setup = training.setup
-    learner = training.functions.single
+    learner = training.engine.single
     model = setup.model
     while isinstance(model, AdaptedModel | ShardedModel):
         model = model.model
-    if flops := formula_flops(Step.of(training.functions, model, setup.batch_size, setup.pipeline)):
+    if flops := formula_flops(Step.of(training.engine, model, setup.batch_size, setup.pipeline)):
         return flops
     trace = learner.analysis.trace(True)
     context = learner.specification.shape[0] if training.data.unit == "tokens" else 1
     return trace.work().flops / (len(trace.inputs.batch["keys"]) * context)
 
 
-def _draw_mesh(path: Path, functions: Any, mesh: dict[str, int]) -> None:
+def _draw_mesh(path: Path, engine: Any, mesh: dict[str, int]) -> None:
     """Draws the placement, if devices hold only parts of a model, and the timeline of stages."""
-    placed = [*placed_parameters(functions.state_on_devices.parameters, mesh, 3)]
+    placed = [*placed_parameters(engine.state_on_devices.parameters, mesh, 3)]
     axes = {axis for each in placed for entry in each.split for axis in entry.split("×")}
     is_split = any(size > 1 for axis, size in mesh.items() if axis in axes - {"replica"})
-    stages = functions.single.pipeline
+    stages = engine.single.pipeline
     if not (is_split or stages):
         return  # without the import of matplotlib
     from research.runs.plots.placement import model_placement

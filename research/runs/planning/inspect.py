@@ -97,15 +97,15 @@ def inspect_on(
     mesh = run.mesh
     chosen = {path: value_of(run.experiment, path) for path in defaults_of(experiment)}
     experiment = experiment.replace(chosen).replace({"compute": run.experiment.compute})
-    training, functions = run.training, run.training.functions
+    training, engine = run.training, run.training.engine
     first, batch = largest_batch(experiment)
     with jax.set_mesh(mesh), spinner("compiling"):
         lower = training.lower
         if first:
-            later = functions.abstract_state, training.abstract_batch(first)
-            lower = partial(functions.step.lower, *later)
+            later = engine.abstract_state, training.abstract_batch(first)
+            lower = partial(training.programs.step.lower, *later)
         compiled = compile_step(lower, mesh, training.deterministic)
-    step = Step.of(functions, experiment.model, batch, experiment.pipeline)
+    step = Step.of(engine, experiment.model, batch, experiment.pipeline)
     examples = training.batches.examples * batch // experiment.data.batch
     load = Load(examples, training.mean_client_steps)
     inspection = inspect(compiled, step, run.data.unit, load, gpu)
@@ -118,7 +118,7 @@ def inspect_on(
                 warnings += (STORED_SCORES.format(place),)
     if first:
         warnings += (f"this step has the largest batch of --run.batch-schedule, {batch:,}",)
-    if run.experiment.algorithm.schedules(functions.models_per_device):
+    if run.experiment.algorithm.schedules(engine.models_per_device):
         warnings += (NOT_MEASURED,)
     passes = {}
     with jax.set_mesh(mesh), errors_as_warnings("the summary of the model is incomplete"):
@@ -244,7 +244,7 @@ def _check_tasks(setup: RunSetup) -> None:
             f"--run.tasks scores language models, but the data {setup.data.name} have no "
             "tokenizer: leave it out, or train on text"
         )
-    learner = setup.training.functions.single
+    learner = setup.training.engine.single
     if learner.has_own_objective and not learner.structure.is_model:
         raise UserError(
             "--run.tasks needs a model that maps tokens to logits, but only your objective can "

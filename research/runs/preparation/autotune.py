@@ -38,7 +38,7 @@ def autotune(
     process 0. The timed steps do not change the run.
     """
     experiment = run.experiment
-    per_device = run.training.functions.models_per_device
+    per_device = run.training.engine.models_per_device
     schedules = experiment.algorithm.schedules(per_device)
     if not schedules:
         return run
@@ -76,7 +76,7 @@ def time_steps(
     steps: dict[str, Step], run: RunSetup, clock: Callable[[], float]
 ) -> dict[str, list[float]]:
     """Returns the seconds of all timed steps, by schedule. Every step uses the first batch."""
-    state: Any = compile_on_all_processes(run.training.functions.init.lower())()
+    state: Any = compile_on_all_processes(run.training.programs.init.lower())()
     first_step = jnp.copy(state.step)
     times: dict[str, list[float]] = {name: [] for name in steps}
     with contextlib.closing(run.training.feed(0)) as feed:  # type: ignore[type-var]

@@ -198,7 +198,7 @@ def _start(setup: RunSetup) -> Callable[[], object]:
     training = setup.training
     with jax.set_mesh(setup.mesh), closing(training.feed(0)) as feed:  # type: ignore[type-var]
         step = training.compile()
-        state: Tree = compile_on_all_processes(training.functions.init.lower())()
+        state: Tree = compile_on_all_processes(training.programs.init.lower())()
         batch = next(feed)
 
     def take_step() -> object:

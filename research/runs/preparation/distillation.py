@@ -71,7 +71,7 @@ def soft_labels(run: Path, dataset: Dataset) -> Example:
     """Returns `soft` float32 [examples, classes]: the teacher's probabilities for the training
     examples. Raises UserError if the teacher was trained on other shapes."""
     teacher = load_teacher(run, dataset)
-    model = teacher.functions.model
+    model = teacher.engine.model
     soft = predict_all(
         teacher, dataset.train, lambda state, batch: jax.nn.softmax(model(state)(batch["inputs"]))
     )
@@ -93,7 +93,7 @@ def voted_labels(run: Path, dataset: Dataset, distillation: PATE, key: bytes) ->
             "--algorithm.member-data disjoint"
         )
     public, noise = dataset.validation, distillation.noise
-    predict: Any = teacher.functions.predict  # type: ignore[attr-defined]
+    predict: Any = teacher.engine.predict  # type: ignore[attr-defined]
 
     votes = predict_all(
         teacher, public, lambda state, batch: count_votes(predict(state, batch).log_probabilities)
@@ -136,7 +136,7 @@ def predict_all(
     layout = BatchLayout.of(replicated, BATCH)
     with jax.set_mesh(teacher.mesh):
         options = compiler_options(deterministic=True)  # a resumed run repeats the noise of votes
-        predict = teacher.functions.jit(
+        predict = teacher.engine.single.jit(
             function, out_shardings=replicated, compiler_options=options
         )
         for batch in evaluation_batches(source, BATCH, layout.local_rows):

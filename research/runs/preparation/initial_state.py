@@ -7,6 +7,7 @@ from typing import Any
 import jax
 
 from research.algorithms.own_loss import TreeModel
+from research.algorithms.programs import INIT
 from research.experiment import Experiment
 from research.hosts.group.log import inform, log
 from research.hosts.group.processes import count
@@ -27,22 +28,23 @@ def new_state(run_setup: RunSetup, with_step: bool = False) -> Any:
     The initialization takes half as long to compile as the step. `with_step` lets a single process
     on a CPU compile both at once.
     """
-    experiment, functions = run_setup.experiment, run_setup.training.functions
+    experiment, training = run_setup.experiment, run_setup.training
+    engine = training.engine
     if (place := experiment.run.initialize_from) is not None:
         log(f"starting from the weights of {place}")
     if is_hugging_face(place):
         _check_learning_rate(experiment)
-    weights = initial_weights(experiment, functions.single, run_setup.given_weights())
+    weights = initial_weights(experiment, engine.single, run_setup.given_weights())
     if place is None:
-        report_kept_weights(functions.single.mup)
+        report_kept_weights(engine.single.mup)
     if place is None and isinstance(experiment.model, TreeModel):
-        weights = experiment.model.initial_weights(functions)
+        weights = experiment.model.initial_weights(engine)
     run_setup.read_base()
     if place is not None:
         gc.collect()  # Flax leaves cycles that hold the weights of a parent
-    if functions.single.offload:
-        return functions.init_in_pieces(weights)
-    lowered, training = functions.shared(functions.init, weights), run_setup.training
+    if engine.single.offload:
+        return training.programs.init_in_pieces(weights)
+    lowered = training.programs.shared(INIT, weights)
     is_known = training.has_examples and training.account is None  # else the step is prepared later
     if not (with_step and is_known and count() == 1 and jax.default_backend() == "cpu"):
         return compile_on_all_processes(lowered)(weights)

@@ -22,7 +22,7 @@ import numpy as np
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from research.algorithms import Functions
+from research.algorithms import Engine
 from research.base import Tree
 from research.base.plain_text import listed
 from research.base.risks import refuse_unless_accepted
@@ -427,14 +427,14 @@ def without_adapters(tree: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def pretrained_weights(
-    place: str, functions: Functions | Learner, abstract: Any, is_part: bool = False
+    place: str, engine: Engine | Learner, abstract: Any, is_part: bool = False
 ) -> Any:
     """Returns the weights of the pretrained transformer at `place`, a folder or a name on the Hub.
 
     They have the shapes, types and shardings of `abstract`, which has all parameters of the model
     unless it `is_part`. Raises UserError if they have another form.
     """
-    learner: Any = getattr(functions, "single", functions)
+    learner: Any = getattr(engine, "single", engine)
     weights = fitting_weights(place, learner, abstract, is_part)
     orders = getattr(learner, "orders", {})
 

@@ -26,7 +26,7 @@ FIX = "restore it from a copy, or remove it"
 
 def choose_kernels(setup: RunSetup, resumed: RunFolder | None = None) -> None:
     """Tries the model's kernels, and lets all processes avoid the same ones. All must call it."""
-    learner = setup.training.functions.single
+    learner = setup.training.engine.single
     rows = max((learner.batch_size or ROWS * learner.mesh.size) // learner.microbatches, 1)
 
     def forward(state: TrainState, batch: Batch) -> None:

@@ -118,11 +118,11 @@ def prepare(
         run_setup = setup_with_chosen_plan(experiment, prepared, jax.devices(), build)
     else:
         run_setup = setup_within_budget(experiment, partial(build, mesh=mesh))
-    if isinstance(given, ChatConfig) and mixes_conversations(run_setup.training.functions.single):
+    if isinstance(given, ChatConfig) and mixes_conversations(run_setup.training.engine.single):
         log("each conversation gets its own sequence, because the model reads no `documents`")
         return prepare(requested.replace({"data.pack": False}), mesh, secret)
     loss = run_setup.training.setup.loss
-    keeps_order = run_setup.training.functions.takes_any_batch and prepared.train is loaded.train
+    keeps_order = run_setup.training.engine.takes_any_batch and prepared.train is loaded.train
     if isinstance(given, TokensConfig) and given.weight_schedule and not keeps_order:
         raise UserError(
             "--data.weight-schedule needs --algorithm synchronous, or replicas as in diloco, "

@@ -22,8 +22,8 @@ def check_influence(setup: RunSetup) -> None:
             f"{problem}, so ε would not hold: let the model and the loss compute each example "
             "alone, also in a `custom_vmap` or a callback"
         )
-    functions = setup.training.functions
-    mixing = functions.single.analysis.mixing(True) if hasattr(functions, "clipping") else None
+    engine = setup.training.engine
+    mixing = engine.single.analysis.mixing(True) if hasattr(engine, "clipping") else None
     if mixing and mixing.is_certain:
         raise UserError(
             f"the model mixes the examples of a batch at {mixing.place or 'some line'}, but "

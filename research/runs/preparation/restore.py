@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from flax import nnx
 
-from research.algorithms import Functions
+from research.algorithms import Engine
 from research.base import Tree
 from research.data import Dataset, shapes_of_run
 from research.errors import UserError
@@ -100,13 +100,13 @@ class LoadedRun:
             # Today's μP may refuse to train this model. Trained weights need none of its factors.
             run = _on_fitting_mesh(experiment.replace(mup=None), shapes, is_chosen)
         self.mesh = run.mesh
-        self.experiment, self.functions = run.experiment, run.training.functions
+        self.experiment, self.engine = run.experiment, run.training.engine
         self.rows_at_once = run.training.rows_at_once
         self.account = run.training.account
         """The privacy budget, if there is one. It lacks the unit and the estimates of the data."""
         checkpoints = CheckpointReader(folder.checkpoints, folder.known_identity())
         with jax.set_mesh(self.mesh):
-            needed = evaluated_arrays(self.functions) if self._only_weights else None
+            needed = evaluated_arrays(self.engine) if self._only_weights else None
         self.step, self.state = restore_state(run, checkpoints, only, needed)
         if not self._skips_damaged:
             checkpoints.check_none_damaged(self.step)
@@ -117,13 +117,13 @@ def restore_state(
     setup: RunSetup, checkpoints: CheckpointReader, step: int | None, needed: set[str] | None = None
 ) -> tuple[int, Tree]:
     """Returns a checkpoint's step and state (None: the newest), and reads the frozen weights."""
-    functions = setup.training.functions
+    engine = setup.training.engine
     with jax.set_mesh(setup.mesh):
         restored = checkpoints.restore(
-            functions.abstract_state,
+            engine.abstract_state,
             warn_of_failure,
             step,
-            lambda: functions.single.descriptions,
+            lambda: engine.single.descriptions,
             needed,
             first_state=setup.untrained_state,
         )
@@ -150,36 +150,36 @@ def _on_fitting_mesh(
     return RunSetup(experiment, last, shapes, secret, given_weights)
 
 
-def evaluated_arrays(functions: Functions) -> set[str]:
+def evaluated_arrays(engine: Engine) -> set[str]:
     """Returns the names in a state, except for copies and moments of the parameters that the
     trained model does not depend on. Clients keep theirs, and so does a user's kind of state."""
-    state, frozen = functions.abstract_state, functions.single.frozen
-    if not type(functions).__module__.startswith("research."):
+    state, frozen = engine.abstract_state, engine.single.frozen
+    if not type(engine).__module__.startswith("research."):
         return {*by_path(state)}
 
     def trained(weights: Tree, state: Any) -> Tree:
         with frozen.replaced(weights):
-            return functions.parameters(state)
+            return engine.parameters(state)
 
     def is_copy(name: str) -> bool:
         fields = {*name.split(".")[:2]}
         is_kept = fields & {"parameters", "buffers", "clients", "server", "ledger"}
         return not is_kept and ("optimizer" in fields or name.endswith(ends))
 
-    ends = tuple(f".{name}" for name in by_path(functions.single.shards))
+    ends = tuple(f".{name}" for name in by_path(engine.single.shards))
     jaxpr, names = make_jaxpr(trained)(frozen.abstract, state).jaxpr, by_path(state)
     used = pruned(jaxpr)[1][-len(names) :]
     return {name for name, is_used in zip(names, used, strict=True) if is_used or not is_copy(name)}
 
 
-def stored_modules(functions: Functions, state: Any) -> list[Any]:
-    """Returns `functions.modules(state)`, with `Layers` for the arrays on stages or a host."""
-    learner = functions.single
-    with jax.set_mesh(functions.mesh):
+def stored_modules(engine: Engine, state: Any) -> list[Any]:
+    """Returns `engine.modules(state)`, with `Layers` for the arrays on stages or a host."""
+    learner = engine.single
+    with jax.set_mesh(engine.mesh):
         has_stacks = learner.stack.members or learner.mesh.shape["stage"] > 1
-        if functions.is_ensemble or not (has_stacks or learner.offload):
-            return functions.modules(state)
-        parameters, buffers = functions._evaluated(state)
+        if engine.is_ensemble or not (has_stacks or learner.offload):
+            return engine.modules(state)
+        parameters, buffers = engine.evaluated(state)
         arrays = by_path(parameters) | by_path(learner.frozen.values)
         for name, parameter in learner.stored_weights().items():
             stack, shape, paths = arrays[name], parameter.shape, parameter.paths
@@ -203,13 +203,13 @@ def given_weights(experiment: Experiment) -> Weights:
     try:
         with own_source(folder):
             run = loaded_beside(experiment, folder, step, only_weights=True)
-            functions, [module, *_] = run.functions, stored_modules(run.functions, run.state)
+            engine, [module, *_] = run.engine, stored_modules(run.engine, run.state)
             own = nnx.to_pure_dict(nnx.state(module, nnx.Param))
             with jax.set_mesh(run.mesh):
-                if run.experiment.adapter or functions.is_ensemble or run.mesh.shape["stage"] == 1:
-                    own = functions.parameters(run.state)
+                if run.experiment.adapter or engine.is_ensemble or run.mesh.shape["stage"] == 1:
+                    own = engine.parameters(run.state)
                 arrays = by_path(own) | by_path(buffers_of(module))
-                shapes, model, orders = shapes_of(arrays), functions.single.stored_weights(), {}
+                shapes, model, orders = shapes_of(arrays), engine.single.stored_weights(), {}
                 for name, parameter in model.items():  # the stacks stay on their stages
                     if isinstance(arrays.get(parameter.paths[0]), Layers):
                         first, *_ = map(arrays.pop, parameter.paths)
@@ -224,7 +224,7 @@ def given_weights(experiment: Experiment) -> Weights:
             raise
         inform(f"the model of {path} is not built ({error}), so its arrays are read as saved")
         return stored._replace(shapes={name: stored.shapes[name] for name in names})
-    if run.functions.is_ensemble:
+    if run.engine.is_ensemble:
         inform(f"{path} has an ensemble, and this run starts from one of its members")
     stacked = Weights.of(arrays, orders, is_module=True)
     as_module = {name: each._replace(order=()) for name, each in model.items()}

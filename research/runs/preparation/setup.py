@@ -31,7 +31,7 @@ from research.algorithms.own_loss import (
     shared_seeds,
 )
 from research.algorithms.own_optimizer import on_user_tree
-from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.base import Tree
 from research.base.cache import cache_folder
 from research.base.configuration import option_name
@@ -166,10 +166,10 @@ class RunSetup:
         self.training.traced = bool(experiment.run.profile)
         place = experiment.run.initialize_from
         if experiment.adapter is not None and place is not None:
-            learner = self.training.functions.single
+            learner = self.training.engine.single
             learner.frozen.read = lambda: frozen_weights(experiment, learner, self.given_weights())
         elif isinstance(experiment.model, TreeModel):
-            experiment.model.place_frozen(self.training.functions.single)
+            experiment.model.place_frozen(self.training.engine.single)
 
     def given_weights(self) -> Weights | None:
         """Returns the weights of `--run.initialize-from`, unless a port translates them."""
@@ -179,7 +179,7 @@ class RunSetup:
         if not is_hugging_face(place):
             self._weights = self._open_weights(self.experiment)
         elif isinstance(model, ConvertedConfig):
-            specification = self.training.functions.single.specification
+            specification = self.training.engine.single.specification
             self._weights = converted_weights(model, specification, place)
         return self._weights
 
@@ -193,12 +193,12 @@ class RunSetup:
     def untrained_state(self) -> Tree:
         """Returns the state before the first step, without the weights of another run."""
         self.read_base()
-        return self.training.functions.init()
+        return self.training.programs.init()
 
     def read_base(self) -> None:
         """Reads the `given_weights` below an adapter, and frees the memory of the others."""
         if self.experiment.adapter is not None and self.given_weights() is not None:
-            frozen = self.training.functions.single.frozen
+            frozen = self.training.engine.single.frozen
             values = frozen.read()
             frozen.read = lambda: values
         self._weights = None
@@ -207,13 +207,13 @@ class RunSetup:
         """Returns the setup of another `experiment` with the same mesh and data."""
         setup = RunSetup(experiment, self.mesh, self.data, self.keys.secret, self._open_weights)
         setup.derived, setup._tasks = self.derived, self._tasks
-        setup.training.functions.single.compiler.kernels = self.kernels
+        setup.training.engine.single.compiler.kernels = self.kernels
         return setup
 
     @property
     def kernels(self) -> KernelChoices:
         """The decisions about the model's kernels."""
-        return self.training.functions.single.compiler.kernels
+        return self.training.engine.single.compiler.kernels
 
     @property
     def needs_secret(self) -> bool:
@@ -297,10 +297,10 @@ def mixes_conversations(learner: Learner) -> bool:
 def check_trainable(training: Training, algorithm: Algorithm | None = None) -> None:
     """Raises UserError for a model that would train wrongly without a sign of it. A stored run with
     such a model still opens."""
-    learner, optimizer = training.functions.single, training.setup.optimizer
+    learner, optimizer = training.engine.single, training.setup.optimizer
     check_module(learner)
     seeds = shared_seeds(learner.loss)
-    if seeds and not isinstance(training.functions, SynchronousFunctions):
+    if seeds and not isinstance(training.engine, SynchronousEngine):
         raise UserError(
             f"the loss uses the integers of `{min(seeds)}` as a seed, so all replicas and clients "
             "would draw the same random numbers: add the argument `key` to the loss, and draw "
@@ -323,7 +323,7 @@ def check_trainable(training: Training, algorithm: Algorithm | None = None) -> N
 
 def _check_single_examples(training: Training) -> None:
     """Raises UserError if private training cannot learn a user's loss from single examples."""
-    learner, name = training.functions.single, training.functions.single.loss.name
+    learner, name = training.engine.single, training.engine.single.loss.name
     draw = partial(random_like, np.random.default_rng(0), (0.05, 0.95))  # reveals no record
     shapes = {k: v for k, v in training.data.specification.batch(8).items() if k != "weights"}
     batches = jax.tree.map(draw, (shapes, shapes))
@@ -472,7 +472,7 @@ def build_training(algorithm: Algorithm, setup: Setup) -> Training:
             turns = tuple(replace(t, optimizer=fitted(t.optimizer)) for t in setup.loss.turns)
             setup = setup._replace(loss=replace(setup.loss, turns=turns))
         training = algorithm.build(setup._replace(optimizer=fitted(setup.optimizer)))
-    if isinstance(setup.loss, Turns) and not training.functions.takes_turns:
+    if isinstance(setup.loss, Turns) and not training.engine.takes_turns:
         raise UserError(
             "objectives that take turns are not implemented for these settings of --algorithm "
             f"{option_name(algorithm)}: use synchronous, deep-ensemble, or replicas as in diloco"
@@ -518,8 +518,8 @@ def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None, 
 
 
 def _check_zero(algorithm: Algorithm, training: Training) -> None:
-    zero, functions = training.setup.zero, training.functions
-    if functions.single.zero != zero and functions.mesh.shape["fsdp"] > 1:
+    zero, engine = training.setup.zero, training.engine
+    if engine.single.zero != zero and engine.mesh.shape["fsdp"] > 1:
         raise UserError(
             f"--algorithm {option_name(algorithm)} has a learner without --sharding.zero {zero}: "
             "let it call `setup.learner()`, or use --sharding.zero 3"
@@ -537,8 +537,8 @@ def _check_skipping(training: Training) -> None:
 def _check_average(algorithm: Algorithm, training: Training) -> None:
     if training.setup.optimizer.average_decay is None:
         return
-    functions = training.functions
-    if not (functions.evaluates_average and averages_in(functions.abstract_state)):
+    engine = training.engine
+    if not (engine.evaluates_average and averages_in(engine.abstract_state)):
         raise UserError(
             f"--optimizer.average-decay does not work with --algorithm {option_name(algorithm)}, "
             "which does not evaluate the weights of one optimizer: leave it out, or use "

@@ -13,7 +13,8 @@ from functools import cache
 from typing import cast
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.functions import Functions
+from research.algorithms.engine import Engine
+from research.algorithms.programs import EVALUATE, INIT, STEP
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base.configuration import is_in_package
@@ -26,7 +27,7 @@ def share_programs(
     setup: Setup,
     build: Callable[[Algorithm, Setup], Training],
 ) -> None:
-    """Gives the functions of `training = build(algorithm, setup)` their twins, if they need any."""
+    """Gives the programs of `training = build(algorithm, setup)` their twins, if they need any."""
     # The checks for deadlocks and the audits of privacy are for the programs as they are written.
     if setup.mesh.shape["stage"] > 1 or training.account is not None:
         return
@@ -35,21 +36,21 @@ def share_programs(
     other_loss = _with_other_floats(setup.loss, factors)
 
     @cache
-    def twin() -> Functions | None:
+    def twin() -> Engine | None:
         try:
             with silenced():
-                functions = build(other_algorithm, setup._replace(loss=other_loss)).functions
+                engine = build(other_algorithm, setup._replace(loss=other_loss)).engine
         except Exception:  # a user's class may refuse other numbers, in any way
             return None
-        functions.single.compiler.kernels = training.functions.single.compiler.kernels
-        return functions
+        engine.single.compiler.kernels = training.engine.single.compiler.kernels
+        return engine
 
     names = []
     if other_algorithm is not algorithm:
-        names += ["init", "step"]
+        names += [INIT, STEP]
     if other_loss is not setup.loss:
-        names += ["step", "evaluate"]
-    training.functions.twins = dict.fromkeys(names, twin)
+        names += [STEP, EVALUATE]
+    training.programs.twins = dict.fromkeys(names, twin)
 
 
 def _with_other_floats[Value](

@@ -103,7 +103,7 @@ def print_inferred(run_setup: RunSetup) -> None:
 
 def inferred(run_setup: RunSetup) -> dict[str, str]:
     """Returns the lines of the summary about the model, the loss and the optimizer."""
-    learner = run_setup.training.functions.single
+    learner = run_setup.training.engine.single
     lines = findings(learner) | {
         "optimizer": describe_groups(run_setup.training.setup.optimizer),
         "mup": describe_mup(learner.mup),
@@ -124,7 +124,7 @@ def inferred(run_setup: RunSetup) -> dict[str, str]:
 
 def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
     """Yields a warning for each mesh axis that leaves most weights whole."""
-    learner = run_setup.training.functions.single
+    learner = run_setup.training.engine.single
     weights = learner.shards, learner.frozen.abstract
     if warning := warning_of_fsdp(learner.mesh, learner.shard_over_context, *weights):
         yield warning
@@ -144,7 +144,7 @@ def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
 
 def describe_zero(run_setup: RunSetup) -> str:
     """Returns a line about stage 1 or 2 of ZeRO, with all that costs further bytes or memory."""
-    learner, experiment = run_setup.training.functions.single, run_setup.experiment
+    learner, experiment = run_setup.training.engine.single, run_setup.experiment
     if (stage := experiment.sharding.zero or 3) == 3:
         return ""
     if learner.zero == 3:

@@ -49,7 +49,14 @@ def export_adapter(
         matrices = nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen)))
         nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), matrices))
         if isinstance(model, TransformerConfig):
-            arguments = model, trained._functions.specification, module, adapter, base, destination
+            arguments = (
+                model,
+                trained._engine.single.specification,
+                module,
+                adapter,
+                base,
+                destination,
+            )
             on_process_0(lambda: huggingface.export_adapter(*arguments))
         else:
             on_process_0(

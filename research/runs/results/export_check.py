@@ -72,7 +72,7 @@ def check_export(trained: TrainedModel, experiment: Experiment, folder: Path) ->
 def _example(trained: TrainedModel, model: object) -> tuple[np.ndarray, str, object] | None:
     """Returns an example for the run, the task in `transformers`, and the same example for that.
     There is none for a classifier of tokens without a tokenizer."""
-    specification, inputs = trained._functions.specification, trained.schema.any_inputs
+    specification, inputs = trained._engine.single.specification, trained.schema.any_inputs
     if isinstance(model, ImageClassifierConfig):
         images = np.random.default_rng(0).standard_normal((1, *specification.shape), np.float32)
         pixels = model.pixels(jax.numpy.asarray(images)).transpose(0, 3, 1, 2)

@@ -51,7 +51,7 @@ def fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
     if not isinstance(model, TransformerConfig):
         return _is_pretrained_classifier(experiment) or _is_converted_language_model(trained, model)
     try:
-        write_config(model.complete(trained._functions.specification))
+        write_config(model.complete(trained._engine.single.specification))
     except UserError as error:
         inform(f"this export has --format jax, because {error}")
         return False
@@ -59,7 +59,7 @@ def fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
 
 
 def _is_converted_language_model(trained: TrainedModel, model: object) -> bool:
-    specification = trained._functions.specification
+    specification = trained._engine.single.specification
     return isinstance(model, ConvertedConfig) and model.architecture(specification).task == "tokens"
 
 
@@ -83,7 +83,7 @@ def export_for_hugging_face(
     shards, except for that check.
     """
     model, place = experiment.model, experiment.run.initialize_from
-    functions, state = trained._functions, trained._state
+    engine, state = trained._engine, trained._state
     if trained.is_ensemble:
         raise UserError(
             "a Hugging Face folder holds one model, but this run has trained an ensemble: use "
@@ -96,9 +96,9 @@ def export_for_hugging_face(
         if isinstance(module, nnx.Module):
             parameters = unmerged(module)
         else:
-            parameters = functions.parameters(state)
+            parameters = engine.parameters(state)
         tokens = special_tokens(tokenizer)
-        huggingface.export(model, functions.specification, parameters, destination, tokens)
+        huggingface.export(model, engine.single.specification, parameters, destination, tokens)
         on_process_0(lambda: add_tokenizer(tokenizer, destination))
     elif _is_converted_language_model(trained, model):
         cast("HubModel", trained.module).save(destination)
@@ -142,7 +142,7 @@ def outputs_of(trained: TrainedModel) -> Outputs:
         return Outputs(names, "regression", (means, deviations))
     if isinstance(targets, Labels):
         return Outputs(targets.names, "multi_label_classification")
-    numbers = [*map(str, range(trained._functions.specification.outputs))]
+    numbers = [*map(str, range(trained._engine.single.specification.outputs))]
     return Outputs(getattr(targets, "names", None) or numbers)
 
 

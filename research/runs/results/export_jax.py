@@ -109,7 +109,7 @@ def origins_of_function(
     record = jax.tree.map(lambda t: jax.ShapeDtypeStruct((1, *t.shape), t.dtype), types)
     program = Program("the exported function", lambda: make_jaxpr(pure)(shapes, record))
     code = find(function) if isinstance(function, str) and ":" in function else function
-    known = partial(constants_of_libraries, experiment, model._functions.single)
+    known = partial(constants_of_libraries, experiment, model._engine.single)
     return origins_in_programs([program], code, known)
 
 

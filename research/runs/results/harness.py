@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms import Functions
+from research.algorithms import Engine
 from research.base import Tree
 from research.base.optional_packages import install_command
 from research.base.outages import despite_outages
@@ -112,7 +112,7 @@ class Scorer(TemplateLM):
         experiment: Experiment,
         specification: Specification,
         mesh: jax.sharding.Mesh,
-        functions: Functions,
+        engine: Engine,
         tokenizer: Tokenizer,
         rows_at_once: int,
     ):
@@ -130,22 +130,22 @@ class Scorer(TemplateLM):
         rows = max(1, min(rows_at_once, experiment.data.batch))
         self._tokens_of_batch = rows * specification.shape[0]
         # Log-likelihoods need all logits of a batch, of which a step may hold only a chunk.
-        self._scored_tokens = self._tokens_of_batch // functions.single.loss_chunks(rows)
+        self._scored_tokens = self._tokens_of_batch // engine.single.loss_chunks(rows)
         with jax.set_mesh(mesh):
             self._parts = num_parts("batch")
             self._shortest = longest if is_split("sequence") else max(shortest, SHORTEST)
-        self._generator = Generator(functions.model, functions.jit)
+        self._generator = Generator(engine.model, engine.single.jit)
 
         def score(state: Any, inputs: jax.Array, targets: jax.Array) -> Any:
             """Returns the log-likelihood of the `targets` [batch, tokens] that are not negative,
             [batch], and whether all of them are the most likely tokens."""
-            logits = functions.model(state)(inputs)
+            logits = engine.model(state)(inputs)
             losses, metrics, _ = CrossEntropy().terms(logits, targets, {})
             total = -jnp.sum(losses, axis=1, where=targets >= 0)
             is_greedy = jnp.all(metrics["accuracy"] == 1, axis=1, where=targets >= 0)
             return constrain(total, None), constrain(is_greedy, None)
 
-        self._score = on_all_processes(functions.jit(score))
+        self._score = on_all_processes(engine.single.jit(score))
 
     # Tokens ---------------------------------------------------------------------------------------
 
@@ -301,12 +301,12 @@ class HarnessModel(Scorer):
         folder = RunFolder.existing(path)
         with own_source(folder), spinner("restoring"):
             loaded = LoadedRun(folder, change, chosen_step(path, step), only_weights=True)
-        loaded.functions.check_predicts()
+        loaded.engine.check_predicts()
         super().__init__(
             experiment=loaded.experiment,
             specification=loaded.specification,
             mesh=loaded.mesh,
-            functions=loaded.functions,
+            engine=loaded.engine,
             tokenizer=read_tokenizer(folder),
             rows_at_once=loaded.rows_at_once,
         )

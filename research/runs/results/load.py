@@ -181,13 +181,13 @@ class Run(PosixPath):
     def shardings(self) -> "pandas.DataFrame":
         """Returns a row for each parameter: its shape, its mesh axes, and a device's shard."""
         trained = read_json(self.path / "step.json")
-        functions = self.model._functions
-        if trained.get("mesh", functions.mesh.shape) != dict(functions.mesh.shape):
+        engine = self.model._engine
+        if trained.get("mesh", engine.mesh.shape) != dict(engine.mesh.shape):
             inform(
                 "this process has loaded the run on another mesh than that of its training: for "
                 f"those shardings, use `research inspect {self.path}`"
             )
-        return Probe(functions).shardings()
+        return Probe(engine).shardings()
 
     def norms(self, step: int | None = None) -> "pandas.DataFrame":
         """Returns a row for each layer, with the norms of its `parameter`s, its `gradient` and its

@@ -57,7 +57,7 @@ def sample(
     folder = RunFolder.existing(path)
     with spinner("restoring"):
         loaded = LoadedRun(folder, change, step, only_weights=True)
-    loaded.functions.check_predicts()
+    loaded.engine.check_predicts()
     tokenizer = _stored_tokenizer(folder)
     data = loaded.experiment.data
     hidden = [0] * (len(prompts) * samples)  # characters of each text that are not shown
@@ -73,7 +73,7 @@ def sample(
     show = _Stream(hidden[0]) if len(hidden) == 1 else None
     with jax.set_mesh(loaded.mesh):
         texts = texts_of(
-            Generator(loaded.functions.model, loaded.functions.jit),
+            Generator(loaded.engine.model, loaded.engine.single.jit),
             loaded.state,
             tokenizer,
             prompts,

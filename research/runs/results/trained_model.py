@@ -14,8 +14,9 @@ import numpy as np
 from flax import nnx
 from jax.sharding import Mesh
 
-from research.algorithms import Functions
+from research.algorithms import Engine
 from research.algorithms.own_loss import TreeModule, Trees
+from research.algorithms.programs import Programs
 from research.base import Tree
 from research.base.plain_text import printable
 from research.data.arrays import preparation_of_records, usual_size_of
@@ -74,7 +75,7 @@ class TrainedModel:
 
     def __init__(
         self,
-        functions: Functions,
+        engine: Engine,
         mesh: Mesh,
         state: Tree,
         step: int,
@@ -85,7 +86,7 @@ class TrainedModel:
         data, whose transform new records get."""
         self.step = step
         """Number of training steps."""
-        self._functions = functions
+        self._engine = engine
         self._mesh = mesh
         self._state = state
         self._schema = schema
@@ -94,17 +95,18 @@ class TrainedModel:
             self._parts = num_parts("batch")
 
         def call(state: Tree, batch: Tree) -> Tree:
-            model = functions.model(state)
+            model = engine.model(state)
             return model(inputs_of(getattr(model, "module", model), batch))
 
-        self._call = functions.jit(lambda state, inputs: call(state, {"inputs": inputs}))
-        self._call_packed = functions.jit(call)
+        self._call = engine.single.jit(lambda state, inputs: call(state, {"inputs": inputs}))
+        self._call_packed = engine.single.jit(call)
+        self._evaluate = Programs(engine).evaluate
 
     @classmethod
     def of(cls, loaded: LoadedRun, schema: Callable[[], Schema]) -> Self:
         """Returns the model of a loaded checkpoint."""
         data = loaded.experiment.data
-        return cls(loaded.functions, loaded.mesh, loaded.state, loaded.step, schema, data)
+        return cls(loaded.engine, loaded.mesh, loaded.state, loaded.step, schema, data)
 
     def __call__(self, inputs: Tree) -> Tree:
         """Returns the outputs for `inputs` [examples, ...], such as the logits of classes.
@@ -143,13 +145,13 @@ class TrainedModel:
                 f"the inputs reach {np.abs(inputs).max():.3g}, but the model reads standardized "
                 "ones: give raw records to `predict`, or call `model.outputs` if these are encoded"
             )
-        records = NewRecords(self.schema, self._functions.specification, missing="refuse")
+        records = NewRecords(self.schema, self._engine.single.specification, missing="refuse")
         return np.concatenate([chunk.inputs for chunk in records.chunks(inputs)])
 
     def totals(self, batch: dict[str, Tree]) -> Totals:
         """Returns the sums of the loss and of its metrics over a `batch` of encoded examples."""
         with jax.set_mesh(self._mesh):
-            return jax.device_get(self._functions.evaluate(self._state, batch))
+            return jax.device_get(self._evaluate(self._state, batch))
 
     def _apply(self, function: Call, inputs: Tree) -> Tree:
         count = len(jax.tree.leaves(inputs)[0])
@@ -206,7 +208,7 @@ class TrainedModel:
         if missing not in (None, "refuse", "drop", "fill"):
             raise UserError(f"--missing is {missing!r}, but must be refuse, drop or fill")
         columns = (keep,) if isinstance(keep, str) else tuple(keep)
-        specification = self._functions.specification
+        specification = self._engine.single.specification
         options = ReadOptions(**dialect)
         return NewRecords(
             self.schema,
@@ -226,21 +228,20 @@ class TrainedModel:
 
     def check_predicts(self) -> None:
         """Raises UserError if the algorithm has left a part of this model untrained."""
-        if not isinstance(self._functions, Learner):
-            self._functions.check_predicts()
+        if not isinstance(self._engine, Learner):
+            self._engine.check_predicts()
 
     # What the outputs are -------------------------------------------------------------------------
 
     @property
     def input_types(self) -> Tree:
         """The `ArrayType` of the encoded inputs of one example, or a dict of them."""
-        return self._functions.specification.example_of("examples")["inputs"]
+        return self._engine.single.specification.example_of("examples")["inputs"]
 
     @property
     def loss(self) -> Objective:
         """The loss with which the model was trained."""
-        functions = self._functions
-        return functions.loss if isinstance(functions, Learner) else functions.single.loss
+        return self._engine.single.loss
 
     @property
     def has_logits(self) -> bool:
@@ -259,7 +260,7 @@ class TrainedModel:
 
     def _stored_modules(self) -> list[nnx.Module]:
         """Returns the `modules`, with their arrays where they are."""
-        return stored_modules(self._functions, self._state)
+        return stored_modules(self._engine, self._state)
 
     @property
     def module(self) -> nnx.Module:
@@ -277,10 +278,10 @@ class TrainedModel:
 
         These are the server's, the mean of the replicas, or those of a `member` of an ensemble.
         """
-        if not isinstance(self._functions.single.shapes, TreeModule):
+        if not isinstance(self._engine.single.shapes, TreeModule):
             raise UserError("only a model of `Experiment.from_loss` has trees: use `module`")
         with jax.set_mesh(self._mesh):
-            modules = self._functions.modules(self._state)
+            modules = self._engine.modules(self._state)
         if self.is_ensemble and member not in range(len(modules)):
             raise UserError(
                 f"member={member!r}, but this algorithm trains an ensemble: choose 0 to "
@@ -294,7 +295,7 @@ class TrainedModel:
     def activations(self, inputs: Tree, layers: str | Iterable[str] | None = None) -> Arrays:
         """Returns the outputs of layers. See `Run.activations`."""
         with jax.set_mesh(self._mesh):
-            return Probe(self._functions).activations(self._state, inputs, layers)
+            return Probe(self._engine).activations(self._state, inputs, layers)
 
     def __repr__(self) -> str:
         return f"<trained model of step {self.step}>"
@@ -302,11 +303,11 @@ class TrainedModel:
     @property
     def is_ensemble(self) -> bool:
         """Whether the outputs combine those of several members."""
-        return self._functions.is_ensemble
+        return self._engine.is_ensemble
 
     @property
     def _ensemble(self) -> _Ensemble:
-        return cast(_Ensemble, self._functions)
+        return cast(_Ensemble, self._engine)
 
     def members(self, inputs: Tree) -> np.ndarray:
         """Returns the outputs of an ensemble's members, `[examples, members, ...]`:
@@ -317,12 +318,12 @@ class TrainedModel:
     def _members(self) -> Call:
         def members(state: Tree, inputs: Tree) -> jax.Array:
             count = len(jax.tree.leaves(inputs)[0])
-            zeros = Zeros(self._functions.specification, "examples", count)
+            zeros = Zeros(self._engine.single.specification, "examples", count)
             batch = zeros.rows(np.arange(count))
             predictions = self._ensemble.predict(state, batch | {"inputs": inputs})
             return predictions.log_probabilities.swapaxes(0, 1)
 
-        return self._functions.jit(members)
+        return self._engine.single.jit(members)
 
     def combine(self, outputs: Tree) -> jax.Array:
         """Returns the outputs of an ensemble from those of its `modules`, `[members, ...]`."""

@@ -61,7 +61,7 @@ def save_run(run: UnsavedRun, place: str, records: list[Record], seconds: float)
         if account is None:  # a private run keeps no old checkpoint
             checkpoints.keep(Entry(run.step, Reason.FINAL))
         position = getattr(setup.training.batches, "position", lambda: "")()
-        orders = setup.training.functions.single.orders
+        orders = setup.training.engine.single.orders
         checkpoints.save(run.step, run.state, Attachments(position, orders))
         checkpoints.wait()
         if is_first():

@@ -139,7 +139,7 @@ class Stepper:
         self.experiment = self._setup.experiment
         """All settings."""
         self._training = self._setup.training
-        self._probe = Probe(self._training.functions)
+        self._probe = Probe(self._training.engine)
         self._step_function = self._training._keeping_states()
         self._seconds = self._run.records[-1]["seconds"] if self._run.records else 0.0
         self._restart()
@@ -164,21 +164,21 @@ class Stepper:
     def state(self) -> Tree:
         """The algorithm's state on the devices. Assign an earlier one to go back to its step."""
         if self._setup.mesh.shape["stage"] > 1:
-            note_order(self._training.functions.single, self._run.state)
+            note_order(self._training.engine.single, self._run.state)
         return self._run.state
 
     @state.setter
     def state(self, state: Tree) -> None:
         run = self._run
         self._check_private("assigning `state`")
-        placed = placed_like(self._training.functions.abstract_state, state, "state")
+        placed = placed_like(self._training.engine.abstract_state, state, "state")
         if run.is_private and int(placed.step) < run.step:
             raise UserError(
                 "an earlier state would use the same noise twice: assign it to a new Stepper"
             )
         if self._setup.mesh.shape["stage"] > 1:
             with jax.set_mesh(self._setup.mesh):
-                placed = in_order_of(self._training.functions.single, placed, state)
+                placed = in_order_of(self._training.engine.single, placed, state)
         run.state = placed
         not_finite = examine(by_path(placed)).worst  # the user may have set a mask
         run.guard.allow(dict.fromkeys(not_finite, Worst.INFINITY))
@@ -195,7 +195,7 @@ class Stepper:
     @functools.cached_property
     def _extra_inputs(self) -> set[str]:
         """Names of the algorithm's other inputs, such as the secret key of its noise."""
-        return set(self._training.functions.extra_inputs(self.steps))
+        return set(self._training.engine.extra_inputs(self.steps))
 
     def step(self, batch: Tree = None) -> Record:
         """Takes a step, and returns its metrics. `batch` takes the place of `next_batch()`.
@@ -325,8 +325,8 @@ class Stepper:
         `inputs`, it takes the examples of the next step."""
         with self._looking() as probe:
             if inputs is None or isinstance(inputs, Arrays):  # a batch of the algorithm
-                functions = self._training.functions
-                batches = to_host(functions.jit(functions.plain_batches)(self._batch(inputs)))
+                engine = self._training.engine
+                batches = to_host(engine.single.jit(engine.plain_batches)(self._batch(inputs)))
                 inputs = jax.tree.map(lambda x: x.swapaxes(0, 1).reshape(-1, *x.shape[2:]), batches)
                 if "weights" in inputs:  # they are 0 for padding
                     is_used = inputs["weights"].reshape(len(inputs["weights"]), -1).any(axis=1)
@@ -336,7 +336,7 @@ class Stepper:
     @property
     def mup(self) -> Parametrization | None:
         """The role and the factors of each weight, if the experiment has μP."""
-        return self._training.functions.single.mup.parametrization
+        return self._training.engine.single.mup.parametrization
 
     def shardings(self) -> "pandas.DataFrame":
         """Returns a row for each parameter: its shape, its mesh axes, and a device's shard."""
@@ -352,10 +352,10 @@ class Stepper:
     def model(self) -> TrainedModel:
         """The model of this step, like `Run.model`."""
         schema: Any = self._setup.data.schema
-        functions = self._training.functions
+        engine = self._training.engine
         data = self._setup.experiment.data
         return TrainedModel(
-            functions, self._setup.mesh, self._run.state, self.steps, lambda: schema, data
+            engine, self._setup.mesh, self._run.state, self.steps, lambda: schema, data
         )
 
     @property

@@ -70,7 +70,7 @@ def compare_resumed(before: RunSetup, after: RunSetup, folder: Path) -> Verdict:
     """Compares 5 steps of `before` with the equal run `after`, which continues from a checkpoint in
     `folder`. That is of step 3, between two exchanges of every second step."""
     whole = first_steps(before, 5, keep=True)
-    old, new = before.training.functions, after.training.functions
+    old, new = before.training.engine, after.training.engine
     with jax.set_mesh(before.mesh), contextlib.closing(Checkpoints(folder)) as checkpoints:
         state = jax.device_put(whole.states[2], old.shardings)
         checkpoints.save(3, state, Attachments(orders=old.single.orders))

@@ -41,7 +41,7 @@ def arguments_of_loss_are_known(trial: Trial) -> Iterator[str]:
 
 def examples_have_own_noise(trial: Trial) -> Iterator[str]:
     """In training, Linen's dropout gives copies of one example different outputs."""
-    learner = trial.alone.training.functions.single
+    learner = trial.alone.training.engine.single
     if learner.has_own_objective or not (streams := linen_streams(learner.shapes, train=True)):
         return
     copies = jax.tree.map(lambda leaf: np.repeat(leaf, 8, axis=0), trial.examples(1))
@@ -124,7 +124,7 @@ def independence_is_true(trial: Trial) -> Iterator[str]:
     """If two batches exchange independent examples, the sum of their gradients stays the same."""
     if not trial.experiment.independent_examples:
         return
-    learner = trial.alone.training.functions.single
+    learner = trial.alone.training.engine.single
     with jax.set_mesh(trial.alone.mesh):
         problem = dependence(learner, (trial.examples(8), trial.examples(8, 8)))
     if problem:
@@ -137,7 +137,7 @@ def loss_is_a_sum(trial: Trial) -> Iterator[str]:
     if not isinstance(loss, FunctionLoss):
         return
     batch: Any = trial.examples(8)
-    single = trial.alone.training.functions.single
+    single = trial.alone.training.engine.single
     random, (shapes, structure) = np.random.default_rng(0), jax.tree.flatten(single.outputs())
     leaves = [
         np.zeros(leaf.shape, np.float32)

@@ -23,7 +23,7 @@ class Reference:
     """Two updates of a `training` without stacks or --compute options. Use it within its mesh."""
 
     def __init__(self, training: Any):
-        self.model, self.setup = model, setup = training.functions.single, training.setup
+        self.model, self.setup = model, setup = training.engine.single, training.setup
         build = setup.loss.optimizer if isinstance(setup.loss, Turns) else lambda o, n: o.build(n)
         describe = model.descriptions.__getitem__  # LAMB asks for the layers of a user's scan
         optimizer = build(setup.optimizer, setup.steps)

@@ -56,8 +56,8 @@ def check_topology(experiment: Experiment, topology: str) -> list[str]:
 def _programs(run: RunSetup) -> Iterator[_Program]:
     """Yields the programs of `run`, in the order in which it needs them."""
     training, experiment = run.training, run.experiment
-    yield _Program("the initialization", training.functions.init.lower)
-    schedules = experiment.algorithm.schedules(training.functions.models_per_device)
+    yield _Program("the initialization", training.programs.init.lower)
+    schedules = experiment.algorithm.schedules(training.engine.models_per_device)
     if not schedules:
         yield _Program("the training step", training.lower)
     for number, (name, algorithm) in enumerate(schedules.items()):
@@ -70,9 +70,9 @@ def _programs(run: RunSetup) -> Iterator[_Program]:
 
 
 def _lower_evaluation(training: Training) -> Any:
-    functions, layout = training.functions, training.evaluation_part
+    engine, layout = training.engine, training.evaluation_part
     rows = next(evaluation_batches(indexed(training.data.train), layout.count, [0], limit=1))
-    return functions.evaluate.lower(functions.abstract_state, layout.abstract(rows))
+    return training.programs.evaluate.lower(engine.abstract_state, layout.abstract(rows))
 
 
 def _problem(run: RunSetup, program: _Program) -> str | None:

@@ -204,7 +204,7 @@ class _Updates(NamedTuple):
 
 @jax.default_matmul_precision("highest")  # accelerators would round to fewer bits
 def _compare_updates(reference: Reference, setup: RunSetup) -> _Updates:
-    learner = setup.training.functions.single
+    learner = setup.training.engine.single
     if not learner.sees_whole_batch:
         raise UserError("its settings let each microbatch stand for the batch")
     steps = first_steps(setup, 2, keep=True)
@@ -261,11 +261,11 @@ def step_sends_what_it_needs(trial: Trial) -> Iterator[str]:
     """Compares the compiled step for all devices with theory."""
     if trial.alone.training.setup.loss.compares_examples:
         return  # the examples of all devices have to meet
-    if not trial.alone.training.functions.theory_covers_models:
+    if not trial.alone.training.engine.theory_covers_models:
         log("  not compared, because no formula has the collectives of these local steps")
         return
     experiment = replace(trial.experiment, mesh=MeshConfig())
-    if not trial.alone.training.functions.single.separates_examples:
+    if not trial.alone.training.engine.single.separates_examples:
         # Each microbatch of such a model sends its gradients, which is no mistake of the user.
         optimizer: Any = experiment.optimizer
         experiment = replace(experiment, optimizer=replace(optimizer, microbatches=1))

@@ -121,9 +121,9 @@ class Trial:
 
     def predict(self, inputs: Any) -> list[np.ndarray]:
         """Returns the outputs of the trained model in evaluation. Compiles it anew."""
-        functions, mesh = self.alone.training.functions, self.alone.mesh
+        engine, mesh = self.alone.training.engine, self.alone.mesh
         with jax.set_mesh(mesh):
-            outputs = functions.jit(lambda state, inputs: functions.model(state)(inputs))(
+            outputs = engine.single.jit(lambda state, inputs: engine.model(state)(inputs))(
                 self.steps_alone.state, inputs
             )
         return [np.asarray(leaf) for leaf in jax.tree.leaves(outputs)]
@@ -135,12 +135,12 @@ def first_steps(
     """Returns the steps from `first` on, and from the state `initial`, if given. It can `keep` the
     state after each one. All processes must call this."""
     training = setup.training
-    functions = training.functions
+    engine = training.engine
     with jax.set_mesh(setup.mesh), contextlib.closing(training.feed(first)) as feed:  # type: ignore[type-var]
         step, states = training.compile(), []
         if initial is None:
-            initial = to_host(functions.init())
-        state, metrics = jax.device_put(initial, functions.shardings), []
+            initial = to_host(training.programs.init())
+        state, metrics = jax.device_put(initial, engine.shardings), []
         for batch in itertools.islice(feed, steps):
             state, values = step(state, batch)
             metrics.append({name: float(value) for name, value in jax.device_get(values).items()})

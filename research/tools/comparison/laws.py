@@ -65,11 +65,11 @@ def equals_one_device(trial: Trial, setup: RunSetup) -> Iterator[str]:
 def sends_what_it_states(setup: RunSetup) -> Iterator[str]:
     """Compares the bytes of the compiled step with those that the table would count."""
     experiment, training = setup.experiment, setup.training
-    functions = training.functions
+    engine = training.engine
     with jax.set_mesh(setup.mesh):
         training.compile()
-        logged = training.extra_metrics(experiment.run.steps, functions.init())
-    step = Step.of(functions, experiment.model, experiment.data.batch, experiment.pipeline)
+        logged = training.extra_metrics(experiment.run.steps, training.programs.init())
+    step = Step.of(engine, experiment.model, experiment.data.batch, experiment.pipeline)
     messages = collectives(training.program_text(), step.mesh)
     sent = sum(message.total for message in messages)
     stated = sum(message.wire for message in expected(step))
@@ -78,7 +78,7 @@ def sends_what_it_states(setup: RunSetup) -> Iterator[str]:
             f"its compiled step sends {sent:,.0f} bytes, and it states {stated:,.0f}: correct its "
             "`scheduled_messages`"
         )
-    if functions.models_per_device > 1:
+    if engine.models_per_device > 1:
         return  # the messages between devices are not those between its replicas
     in_every_step = sum(message.total for message in messages if not message.branches)
     per_step = logged.get("bytes_sent_total", math.inf) / experiment.run.steps

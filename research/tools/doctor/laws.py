@@ -89,7 +89,7 @@ def check(name: str, folder: str | None) -> dict[str, Any]:
         else:
             alone = replace(experiment, mesh=MeshConfig(data=1), pipeline=PipelineConfig())
             _, expected = _trained(replace(alone, optimizer=_experiment("data").optimizer))
-            in_order = partial(_as_on_one_device, setup.training.functions.single.orders)
+            in_order = partial(_as_on_one_device, setup.training.engine.single.orders)
             states = jax.tree.map_with_path(in_order, steps.states, expected.states)
             verdict = compare(steps._replace(states=states), expected)
     return {"mesh": describe(setup.mesh), "problem": verdict[0], "difference": verdict[1]}

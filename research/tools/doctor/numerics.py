@@ -139,7 +139,7 @@ def _updates(device: Any, dtype: Any, tokens: np.ndarray) -> dict[str, np.ndarra
     training = random_setup(experiment, [device]).training
     batch = training.batch_layout.place({"inputs": tokens[:, :-1], "targets": tokens[:, 1:]})
     with jax.set_mesh(training.setup.mesh):
-        state = training.functions.init.lower().compile(compiler_options())()
+        state = training.programs.init.lower().compile(compiler_options())()
         before = jax.tree.map(np.array, state.parameters)  # the step donates the state
         state, _ = training.lower().compile(compiler_options())(state, batch)
     updates = jax.tree.map(np.subtract, jax.device_get(state.parameters), before)

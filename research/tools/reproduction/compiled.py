@@ -76,7 +76,7 @@ def compile_step(
         log(f"compiling {model.layers} layers of width {model.width} for {topology}, batch {batch}")
     with compiling_for(topology) as devices, spinner(f"compiling for {topology}"):
         run = RunSetup(experiment, mesh.build(devices), data_for_shapes(experiment))
-        parameters = jax.tree.leaves(run.training.functions.abstract_state.parameters)
+        parameters = jax.tree.leaves(run.training.engine.abstract_state.parameters)
         with jax.set_mesh(run.mesh):
             return CompiledProgram.of(run.training.lower(), sum(leaf.size for leaf in parameters))
 

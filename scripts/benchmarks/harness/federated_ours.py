@@ -65,7 +65,7 @@ class Ours:
         self.run_setup = prepare(experiment(width))
         self.training = self.run_setup.training
         with jax.set_mesh(self.run_setup.mesh):
-            self.state = self.training.functions.init()
+            self.state = self.training.programs.init()
             self.step = self.training.compile()
         self.feed = self.training.feed(0)
         self.batch = next(self.feed)

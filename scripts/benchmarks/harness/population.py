@@ -64,7 +64,7 @@ def main() -> None:
     with jax.set_mesh(run.mesh):
         step = training.compile()
         before = resident()
-        state: Any = training.functions.init()
+        state: Any = training.programs.init()
         feed = training.feed(0)
         seconds = []
         for _ in range(rounds):

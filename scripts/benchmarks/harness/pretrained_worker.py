@@ -45,21 +45,21 @@ def reigen(name: str) -> Functions:
             experiment = Experiment(HuggingFace(name), data, adapter=LoRA(rank=RANK))
             setup = prepare(experiment.replace({"model.dropout": 0.0}))  # as on the other side
         jax.set_mesh(setup.mesh)
-        held.update(setup=setup, functions=setup.training.functions)
-        jax.block_until_ready(held["functions"].single.frozen.values)
+        held.update(setup=setup, engine=setup.training.engine, programs=setup.training.programs)
+        jax.block_until_ready(held["engine"].single.frozen.values)
 
     def step(tokens: list[list[int]]) -> float:
-        rows, functions = np.array(tokens, np.int32), held["functions"]
-        state = held.pop("state") if "state" in held else functions.init()
+        rows, programs = np.array(tokens, np.int32), held["programs"]
+        state = held.pop("state") if "state" in held else programs.init()
         batch = {"inputs": rows[:, :-1], "targets": rows[:, 1:]}
-        held["state"], metrics = jax.block_until_ready(functions.step(state, batch))
+        held["state"], metrics = jax.block_until_ready(programs.step(state, batch))
         return float(metrics["loss"])
 
     def write(prompt: list[int], length: int) -> list[int]:
-        functions, context = held["functions"], held["setup"].experiment.model.max_context
+        engine, context = held["engine"], held["setup"].experiment.model.max_context
         if "untrained" not in held:
-            held["untrained"] = functions.init()
-            held["generator"] = Generator(functions.model, functions.jit)
+            held["untrained"] = held["programs"].init()
+            held["generator"] = Generator(engine.model, engine.single.jit)
         keys = keys_of_texts(jax.random.key(0), 1)
         chunks = held["generator"].sliding_pieces(
             held["untrained"], [prompt], length, (1, context), keys, Decoding(Sampling(0))

@@ -35,7 +35,7 @@ class ReigenTraining:
         setup = prepare(self.experiment)
         training = setup.training
         with jax.set_mesh(setup.mesh):
-            self.state = training.functions.init()
+            self.state = training.programs.init()
             self.step = training.compile()
         parameters = jax.device_get(self.state.parameters)
         local_rows = training.batch_layout.local_rows

@@ -86,7 +86,7 @@ def in_reigen() -> Callable[[], float]:
     optimizer = SGD(learning_rate=0.1, schedule="constant", momentum=0.9, clip=None)
     setup = prepare(Experiment(model=Model(), data=Data(), optimizer=optimizer))
     with jax.set_mesh(setup.mesh):
-        state, compiled = setup.training.functions.init(), setup.training.compile()
+        state, compiled = setup.training.programs.init(), setup.training.compile()
     feed = setup.training.feed(0)
 
     def step() -> float:

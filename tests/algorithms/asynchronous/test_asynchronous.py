@@ -21,13 +21,14 @@ from research.algorithms import (
     UniformDurations,
 )
 from research.algorithms.asynchronous.engine.base import AsynchronousAlgorithm
-from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.data import Batches, Dataset, ImagesConfig, TableConfig, read_rows, shapes_only
 from research.errors import UserError
 from research.models import MLPConfig, Specification
 from research.optimizers import SGD, AdamW, Optimizer
 from research.parallel.spmd.layout import batch_sharding, place_batch
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of, with_parameters
 
 TABLE = Specification(shape=(6,), outputs=3)
 PLAIN = SGD(learning_rate=0.2, schedule="constant", clip=None)
@@ -65,20 +66,18 @@ def train(
     mesh = MeshConfig(data=1) if mesh is None else mesh
     built = mesh.build(jax.devices()[: mesh.replica * mesh.data])
     here = setup(built, optimizer)
-    functions: Any = (
-        algorithm.functions(here) if algorithm else SynchronousFunctions(here.learner())
-    )
+    engine: Any = algorithm.engine(here) if algorithm else SynchronousEngine(here.learner())
     metrics = []
     with jax.set_mesh(built):
-        state = functions.init()
+        state = programs_of(engine).init()
         for step, rows in enumerate(data or batches()):
             count = len(rows["targets"])
-            batch = place_batch(rows, batch_sharding(built, count), count) | functions.extra_inputs(
+            batch = place_batch(rows, batch_sharding(built, count), count) | engine.extra_inputs(
                 step
             )
-            state, values = functions.step(state, batch)
+            state, values = programs_of(engine).step(state, batch)
             metrics.append({name: float(value) for name, value in values.items()})
-    return metrics, jax.device_get(state), functions
+    return metrics, jax.device_get(state), engine
 
 
 def assert_same(tree: Any, expected: Any) -> None:
@@ -111,16 +110,14 @@ STALE = {
 @pytest.mark.parametrize("name", STALE)
 def test_stale_gradients_follow_the_equations_of_the_papers(name: str) -> None:
     """Compares three workers of equal speed with NumPy. Gradients are 2 updates late."""
-    metrics, state, functions = train(replace(STALE[name], workers=3))
-    with jax.set_mesh(functions.mesh):
-        history = [jax.device_get(functions.single.init().parameters)]
+    metrics, state, engine = train(replace(STALE[name], workers=3))
+    with jax.set_mesh(engine.mesh):
+        history = [jax.device_get(engine.single.init().parameters)]
         square = jax.tree.map(np.zeros_like, history[0])
         for step, rows in enumerate(batches()):
             staleness = min(step, 2)
             now, fetched = history[-1], history[step - staleness]
-            g, _, _ = jax.device_get(
-                functions.single.gradients(fetched, {}, rows, jax.random.key(0))
-            )
+            g, _, _ = jax.device_get(engine.single.gradients(fetched, {}, rows, jax.random.key(0)))
             square = jax.tree.map(lambda s, g: 0.95 * s + 0.05 * g**2, square, g)
 
             def compensate(
@@ -157,10 +154,10 @@ def test_no_backup_workers_is_synchronous_training(optimizer: Optimizer) -> None
 
 
 def test_backup_workers_average_the_first_gradients() -> None:
-    _, state, functions = train(BackupWorkers(workers=4, backup=1, durations=EXPONENTIAL))
+    _, state, engine = train(BackupWorkers(workers=4, backup=1, durations=EXPONENTIAL))
     late, kept = [], []
     for step, rows in enumerate(batches()):
-        in_time = functions.extra_inputs(step)["in_time"]
+        in_time = engine.extra_inputs(step)["in_time"]
         assert in_time.sum() == 3
         late.append(int(np.argmin(in_time)))
         kept.append({name: leaf[np.repeat(in_time, 2) == 1] for name, leaf in rows.items()})
@@ -171,9 +168,9 @@ def test_backup_workers_average_the_first_gradients() -> None:
 
 def test_metrics_of_virtual_time() -> None:
     network: dict[str, Any] = {"workers": 4, "bandwidth": 1.0, "latency": 0.5}
-    _, state, functions = train(AsyncSGD(**network))
+    _, state, engine = train(AsyncSGD(**network))
     size = 4 * sum(leaf.size for leaf in jax.tree.leaves(state.parameters))
-    metrics = functions.extra_metrics(8, state)
+    metrics = engine.extra_metrics(8, state)
     round_trip = 1.0 + 2 * size * 8 / 1e9
     assert metrics.pop("virtual_seconds") == pytest.approx(2 * (1.0 + round_trip), rel=1e-12)
     assert metrics == {
@@ -184,20 +181,20 @@ def test_metrics_of_virtual_time() -> None:
         "bytes_sent_total": 16 * size,
         **{f"staleness_{s}": {0: 1, 1: 1, 2: 1, 3: 5}.get(s, 0) for s in range(8)},
     }
-    here = setup(functions.mesh)
-    sparse: Any = Hogwild(**network, share=0.25).functions(here)
+    here = setup(engine.mesh)
+    sparse: Any = Hogwild(**network, share=0.25).engine(here)
     assert sparse.extra_metrics(1, state)["bytes_sent"] == 1.25 * size
-    backup: Any = BackupWorkers(**network).functions(here)
+    backup: Any = BackupWorkers(**network).engine(here)
     assert backup.extra_metrics(1, state)["bytes_sent"] == (3 + 4) * size
 
 
 def test_workers_start_from_given_parameters() -> None:
     built = MeshConfig(replica=2, data=1).build(jax.devices()[:2])
-    functions: Any = AsyncSGD(workers=4).functions(setup(built))
+    engine: Any = AsyncSGD(workers=4).engine(setup(built))
     with jax.set_mesh(built):
-        state = functions.init()
+        state = programs_of(engine).init()
         parameters = jax.tree.map(lambda leaf: np.full(leaf.shape, 3.0), state.parameters)
-        state = functions.with_parameters(state, functions.to_pipeline_layout(parameters))
+        state = with_parameters(engine, parameters)
     for leaf in jax.tree.leaves((state.parameters, state.fetched)):
         np.testing.assert_array_equal(leaf, np.full(leaf.shape, 3.0))
 
@@ -235,15 +232,17 @@ def final_loss(
     mesh = MeshConfig(data=1).build(jax.devices()[:1])
     optimizer = SGD(rate, schedule="constant", clip=None)
     here = Setup(MLPConfig(widths=(64,)), data, optimizer, mesh, steps, len(rows), seed)
-    functions: Any = (
-        algorithm.functions(here) if algorithm else SynchronousFunctions(here.learner())
-    )
+    engine: Any = algorithm.engine(here) if algorithm else SynchronousEngine(here.learner())
     feed = Batches(data.train, len(rows), seed)
     with jax.set_mesh(mesh):
-        state = functions.init()
+        state = programs_of(engine).init()
         for step in range(steps):
-            state, _ = functions.step(state, feed.rows(step, rows) | functions.extra_inputs(step))
-        totals = functions.evaluate(state, read_rows(data.train, np.arange(len(data.train))))
+            state, _ = programs_of(engine).step(
+                state, feed.rows(step, rows) | engine.extra_inputs(step)
+            )
+        totals = programs_of(engine).evaluate(
+            state, read_rows(data.train, np.arange(len(data.train)))
+        )
     return float(totals.loss / totals.targets)
 
 

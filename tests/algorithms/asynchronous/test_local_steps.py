@@ -21,6 +21,7 @@ from research.models import MLPConfig, Specification
 from research.optimizers import SGD
 from research.parallel.spmd.layout import batch_sharding, place_batch
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of
 
 TABLE = Specification(shape=(6,), outputs=3)
 STEPS = 26
@@ -101,12 +102,12 @@ def reference(
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_updates_follow_the_equations_of_the_papers(name: str, setup: Setup) -> None:
     algorithm = ALGORITHMS[name]
-    functions = algorithm.functions(setup)
-    single = functions.single
+    engine = algorithm.engine(setup)
+    single = engine.single
     sharding = batch_sharding(single.mesh, 4)
     placed_batches = [place_batch(batch, sharding, 4) for batch in batches()]
     with jax.set_mesh(single.mesh):
-        state = functions.init()
+        state = programs_of(engine).init()
         start = state.parameters
         _, unflatten = jax.flatten_util.ravel_pytree(start)
         compiled = jax.jit(lambda w, b: single.gradients(w, {}, b, jax.random.key(0))[0])
@@ -115,20 +116,18 @@ def test_updates_follow_the_equations_of_the_papers(name: str, setup: Setup) -> 
             tree = unflatten(np.asarray(w, np.float32))
             return flat(compiled(tree, batches()[step])).astype(np.float64)
 
-        expected = reference(
-            algorithm, functions.timeline, gradient, flat(start).astype(np.float64)
-        )
+        expected = reference(algorithm, engine.timeline, gradient, flat(start).astype(np.float64))
         centers, rates = [], []
         for step, batch in enumerate(placed_batches):
-            state, metrics = functions.step(state, batch | functions.extra_inputs(step))
+            state, metrics = programs_of(engine).step(state, batch | engine.extra_inputs(step))
             centers.append(flat(state.parameters))
             rates.append(float(metrics["learning_rate"]))
     # Rounding errors of 26 steps in float32.
     np.testing.assert_allclose(np.array(centers), expected, rtol=2e-4, atol=2e-5)
     np.testing.assert_allclose(rates, [0.2 - 0.1 * step / STEPS for step in range(STEPS)], 1e-5)
     assert np.abs(expected[-1] - expected[0]).max() > 0.02
-    metrics = functions.extra_metrics(STEPS, state)
-    events = functions.timeline.before(STEPS)
+    metrics = engine.extra_metrics(STEPS, state)
+    events = engine.timeline.before(STEPS)
     accepted, refused = sum(e.accepted for e in events), sum(e.refused for e in events)
     assert metrics["pushes_refused"] == refused
     assert ("merges" in metrics) == (not isinstance(algorithm, AsyncEASGD))

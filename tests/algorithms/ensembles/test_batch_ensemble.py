@@ -14,6 +14,7 @@ from research.errors import UserError
 from research.models import CNNConfig, LinearConfig, Specification, TransformerConfig
 from research.optimizers import SGD
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of
 
 TABLE = Specification(shape=(6,), outputs=3)
 M, BATCH, STEPS = 3, 8, 6
@@ -34,7 +35,7 @@ def softmax(logits: np.ndarray) -> np.ndarray:
 
 def test_members_train_by_the_equations_of_the_paper() -> None:
     """The forward pass is ((x ∘ r) W) ∘ s + b, and the optimizer is SGD."""
-    functions: Any = BatchEnsemble(members=M).build(setup(LinearConfig())).functions
+    engine: Any = BatchEnsemble(members=M).build(setup(LinearConfig())).engine
     generator = np.random.default_rng(0)
     batches = [
         {
@@ -43,11 +44,11 @@ def test_members_train_by_the_equations_of_the_paper() -> None:
         }
         for _ in range(STEPS)
     ]
-    with jax.set_mesh(functions.mesh):
-        state = functions.init()
+    with jax.set_mesh(engine.mesh):
+        state = programs_of(engine).init()
         first = jax.device_get(state.parameters)
         for batch in batches:
-            state, metrics = functions.step(state, batch)
+            state, metrics = programs_of(engine).step(state, batch)
         after = jax.device_get(state.parameters)
     (weight,), (r,), (s,), (b,) = (
         [np.asarray(leaf, np.float64) for leaf in jax.tree.leaves(first[part])] for part in PARTS

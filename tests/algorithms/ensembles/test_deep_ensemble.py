@@ -11,13 +11,14 @@ import pytest
 
 import research
 from research.algorithms import DeepEnsemble, Setup
-from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.data import shapes_only
 from research.errors import UserError
 from research.learner.evaluation.combination import CombinationName, combination
 from research.models import CNNConfig, MLPConfig, Specification
 from research.optimizers import SGD, Adam, AdamW, Optax, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of
 
 TABLE = Specification(shape=(6,), outputs=3)
 MODEL = MLPConfig(widths=(8, 8), activation="tanh")
@@ -36,8 +37,8 @@ def setup(model: Any = MODEL, optimizer: Optimizer = ADAM, mesh: MeshConfig | No
 
 
 @cache
-def single(model: Any = MODEL, optimizer: Optimizer = ADAM) -> SynchronousFunctions:
-    return SynchronousFunctions(setup(model, optimizer).learner())
+def single(model: Any = MODEL, optimizer: Optimizer = ADAM) -> SynchronousEngine:
+    return SynchronousEngine(setup(model, optimizer).learner())
 
 
 @cache
@@ -56,17 +57,17 @@ def batches(seed: int = 0) -> list[dict[str, np.ndarray]]:
 @cache
 def ensemble(algorithm: DeepEnsemble, model: Any = MODEL, optimizer: Optimizer = ADAM) -> Any:
     """Returns the functions of M members on one device."""
-    return replace(algorithm, members=M).build(setup(model, optimizer)).functions
+    return replace(algorithm, members=M).build(setup(model, optimizer)).engine
 
 
-def train(functions: Any, data: list[dict[str, np.ndarray]]) -> tuple[Any, list[dict[str, float]]]:
+def train(engine: Any, data: list[dict[str, np.ndarray]]) -> tuple[Any, list[dict[str, float]]]:
     """Returns the last state, and the metrics of every step."""
     records = []
-    with jax.set_mesh(functions.mesh):
-        state = functions.init()
+    with jax.set_mesh(engine.mesh):
+        state = programs_of(engine).init()
         for batch in data:
-            state, metrics = functions.step(state, batch)
-            reduced = functions.reduce_metrics(metrics)
+            state, metrics = programs_of(engine).step(state, batch)
+            reduced = engine.reduce_metrics(metrics)
             records.append({name: float(value) for name, value in reduced.items()})
     return state, records
 
@@ -76,25 +77,27 @@ def member_of(state: Any, number: int) -> Any:
 
 
 def train_alone(
-    start: Any, member: int, functions: SynchronousFunctions | None = None
+    start: Any, member: int, engine: SynchronousEngine | None = None
 ) -> tuple[Any, list[float]]:
     """Trains a single model from the parameters `start` on the batches of `member`. Returns its
     parameters and losses."""
-    functions = functions or single()
+    engine = engine or single()
     losses = []
-    with jax.set_mesh(functions.mesh):
-        optimizer = functions.single.optimizer.init(start)
-        state = functions.init()._replace(parameters=start, optimizer=optimizer)
+    with jax.set_mesh(engine.mesh):
+        optimizer = engine.single.optimizer.init(start)
+        state = programs_of(engine).init()._replace(parameters=start, optimizer=optimizer)
         for batch in batches():
-            state, metrics = functions.step(state, {n: leaf[member] for n, leaf in batch.items()})
+            state, metrics = programs_of(engine).step(
+                state, {n: leaf[member] for n, leaf in batch.items()}
+            )
             losses.append(float(metrics["loss"]))
     return state.parameters, losses
 
 
-def start_of(functions: Any, member: int) -> Any:
+def start_of(engine: Any, member: int) -> Any:
     """Returns the initial parameters of a member."""
-    with jax.set_mesh(functions.mesh):
-        return member_of(functions.init(), member).parameters
+    with jax.set_mesh(engine.mesh):
+        return member_of(programs_of(engine).init(), member).parameters
 
 
 def assert_same(tree: Any, expected: Any) -> None:
@@ -106,11 +109,11 @@ def assert_same(tree: Any, expected: Any) -> None:
 @pytest.mark.parametrize("schedule", ["scan", "unroll", "vmap"])
 def test_every_member_trains_like_a_single_model(schedule: Any) -> None:
     """Each member clips its gradient by the norm of this gradient, in all of these steps."""
-    functions = ensemble(DeepEnsemble(schedule=schedule))
-    state, records = train(functions, batches())
+    engine = ensemble(DeepEnsemble(schedule=schedule))
+    state, records = train(engine, batches())
     losses = []
     for member in range(M):
-        expected, of_member = train_alone(start_of(functions, member), member)
+        expected, of_member = train_alone(start_of(engine, member), member)
         assert_same(member_of(state, member).parameters, expected)
         losses.append(of_member)
     assert ADAM.clip is not None and min(each["gradient_norm"] for each in records) > ADAM.clip
@@ -126,10 +129,10 @@ def test_member_0_is_the_single_model_of_the_same_seed() -> None:
     """Member 0 has the same initialization and dropout. Those of other members differ."""
     model = replace(MODEL, dropout=0.3)
     state, _ = train(ensemble(DeepEnsemble(), model), batches())
-    functions = single(model)
-    with jax.set_mesh(functions.mesh):
-        start = functions.init().parameters
-    expected, _ = train_alone(start, 0, functions)
+    engine = single(model)
+    with jax.set_mesh(engine.mesh):
+        start = programs_of(engine).init().parameters
+    expected, _ = train_alone(start, 0, engine)
     assert_same(member_of(state, 0).parameters, expected)
     kernel = jax.tree.leaves(state.members.parameters)[1]
     assert min(np.abs(kernel[a] - kernel[b]).max() for a, b in ((0, 1), (0, 2), (1, 2))) > 0.1
@@ -140,10 +143,10 @@ def test_a_member_that_diverges_is_frozen_and_left_out() -> None:
     """The member keeps its last finite parameters, and does not affect the others."""
     data = [{name: leaf.copy() for name, leaf in batch.items()} for batch in batches()]
     data[3]["inputs"][1] = np.inf
-    functions = ensemble(DeepEnsemble())
-    state, records = train(functions, data)
-    before, _ = train(functions, batches()[:3])
-    finite, expected = train(functions, batches())
+    engine = ensemble(DeepEnsemble())
+    state, records = train(engine, data)
+    before, _ = train(engine, batches()[:3])
+    finite, expected = train(engine, batches())
     frozen, kept = member_of(state, 1), member_of(before, 1)
     assert_same(frozen._replace(frozen_at=0), kept._replace(frozen_at=0))
     for member in (0, 2):
@@ -151,13 +154,13 @@ def test_a_member_that_diverges_is_frozen_and_left_out() -> None:
     assert [each["members_frozen"] for each in records] == [0, 0, 0, 1, 1, 1]
     assert records[-1]["first_frozen"] == 3 and list(state.members.frozen_at) == [-1, 3, -1]
     assert all(np.isfinite(list(each.values())).all() for each in records)
-    assert functions.stop_reason(records[-1]) is None
+    assert engine.stop_reason(records[-1]) is None
     assert records[-1]["loss"] != expected[-1]["loss"]
     # The frozen member does not take part in predictions.
     batch = {name: leaf[0] for name, leaf in batches()[0].items()}
-    with jax.set_mesh(functions.mesh):
-        log_p = functions.predict(state, batch).log_probabilities
-        combined = jax.jit(lambda state, x: functions.model(state)(x))(state, batch["inputs"])
+    with jax.set_mesh(engine.mesh):
+        log_p = programs_of(engine).of("predict")(state, batch).log_probabilities
+        combined = jax.jit(lambda state, x: engine.model(state)(x))(state, batch["inputs"])
     active = np.asarray(log_p, np.float64)[[0, 2]]
     np.testing.assert_allclose(np.exp(combined), np.exp(active).mean(0), rtol=1e-5)
 
@@ -165,10 +168,10 @@ def test_a_member_that_diverges_is_frozen_and_left_out() -> None:
 @pytest.mark.exhaustive
 def test_a_run_without_active_members_stops_with_the_reason() -> None:
     data = [batch | {"inputs": np.full_like(batch["inputs"], np.nan)} for batch in batches()[:1]]
-    functions = ensemble(DeepEnsemble())
-    _, records = train(functions, data)
-    assert "all 3 members are frozen" in functions.stop_reason(records[0])
-    assert "after 0 updates" in functions.stop_reason(records[0])
+    engine = ensemble(DeepEnsemble())
+    _, records = train(engine, data)
+    assert "all 3 members are frozen" in engine.stop_reason(records[0])
+    assert "after 0 updates" in engine.stop_reason(records[0])
 
 
 # Hyperparameters of members -----------------------------------------------------------------------
@@ -185,11 +188,11 @@ def test_members_can_have_different_learning_rates_and_weight_decays(optimizer: 
     peak = optimizer.learning_rate
     rates, decays = (peak, peak, 2.5 * peak), (0.0, 0.01, 0.3)
     algorithm = DeepEnsemble(learning_rates=rates, weight_decays=decays)
-    functions = ensemble(algorithm, MODEL, optimizer)
-    state, records = train(functions, batches())
+    engine = ensemble(algorithm, MODEL, optimizer)
+    state, records = train(engine, batches())
     for member in range(M):
         of_member = replace(optimizer, learning_rate=rates[member], weight_decay=decays[member])
-        expected, _ = train_alone(start_of(functions, member), member, single(MODEL, of_member))
+        expected, _ = train_alone(start_of(engine, member), member, single(MODEL, of_member))
         assert_same(member_of(state, member).parameters, expected)
     schedule = optimizer.learning_rate_schedule(STEPS)
     mean = np.mean(rates) / peak
@@ -200,37 +203,37 @@ def test_members_can_have_different_learning_rates_and_weight_decays(optimizer: 
 def test_members_can_have_different_weight_decays_with_any_optax_optimizer() -> None:
     optimizer = Optax(learning_rate=0.02, name="nadamw")
     algorithm = DeepEnsemble(members=M, weight_decays=(0.0, 0.1, 0.3))
-    functions = algorithm.build(setup(MODEL, optimizer)).functions
-    state, _ = train(functions, batches())
+    engine = algorithm.build(setup(MODEL, optimizer)).engine
+    state, _ = train(engine, batches())
     decaying = replace(optimizer, arguments={"weight_decay": 0.3})
-    alone = SynchronousFunctions(setup(MODEL, decaying).learner())
-    expected, _ = train_alone(start_of(functions, 2), 2, alone)
+    alone = SynchronousEngine(setup(MODEL, decaying).learner())
+    expected, _ = train_alone(start_of(engine, 2), 2, alone)
     assert_same(member_of(state, 2).parameters, expected)
 
 
 @pytest.mark.exhaustive
 def test_members_can_have_different_dropout_rates() -> None:
     """Each member trains like a single model with its dropout rate, which may be 0."""
-    functions = ensemble(DeepEnsemble(dropouts=(0.3, 0.0, 0.6)))
-    state, _ = train(functions, batches())
+    engine = ensemble(DeepEnsemble(dropouts=(0.3, 0.0, 0.6)))
+    state, _ = train(engine, batches())
     for member, rate in ((0, 0.3), (1, 0.0)):
         alone = single(replace(MODEL, dropout=rate))
-        expected, _ = train_alone(start_of(functions, member), member, alone)
+        expected, _ = train_alone(start_of(engine, member), member, alone)
         assert_same(member_of(state, member).parameters, expected)
 
 
 @pytest.mark.exhaustive
 def test_a_narrow_member_trains_like_a_narrow_model() -> None:
     """The first units of the member train like a model of that width, and the others stay 0."""
-    functions = ensemble(DeepEnsemble(widths=(8, 5, 3)))
-    state, _ = train(functions, batches())
+    engine = ensemble(DeepEnsemble(widths=(8, 5, 3)))
+    state, _ = train(engine, batches())
     narrow = single(replace(MODEL, widths=(5, 5)))
-    shapes = jax.eval_shape(narrow.init).parameters
+    shapes = narrow.abstract_state.parameters
 
     def cut(tree: Any) -> Any:
         return jax.tree.map(lambda leaf, s: leaf[tuple(map(slice, s.shape))], tree, shapes)
 
-    expected, _ = train_alone(cut(start_of(functions, 1)), 1, narrow)
+    expected, _ = train_alone(cut(start_of(engine, 1)), 1, narrow)
     parameters = member_of(state, 1).parameters
     assert_same(cut(parameters), expected)
     for layer in parameters["hidden"].values():
@@ -238,9 +241,9 @@ def test_a_narrow_member_trains_like_a_narrow_model() -> None:
     assert not np.any(parameters["output"]["kernel"][5:])
     # Initial weights have the variance of a narrow model, 1 / fan-in.
     wide = MLPConfig(widths=(400, 400), activation="tanh")
-    functions = ensemble(DeepEnsemble(widths=(400, 100, 25)), wide)
-    with jax.set_mesh(functions.mesh):
-        kernels = functions.init().members.parameters["hidden"]["layer_1"]["kernel"]
+    engine = ensemble(DeepEnsemble(widths=(400, 100, 25)), wide)
+    with jax.set_mesh(engine.mesh):
+        kernels = programs_of(engine).init().members.parameters["hidden"]["layer_1"]["kernel"]
     for member, width in enumerate((400, 100, 25)):
         deviation = np.std(kernels[member][:width, :width])
         assert deviation == pytest.approx(width**-0.5, rel=0.1)
@@ -253,13 +256,13 @@ def test_a_narrow_member_trains_like_a_narrow_model() -> None:
 @pytest.mark.parametrize(("name", "replica"), [("mean", 1), ("product", 3), ("majority", 1)])
 def test_evaluation_uses_the_combined_prediction(name: CombinationName, replica: int) -> None:
     here = setup(mesh=MeshConfig(replica=replica, data=1))
-    functions: Any = DeepEnsemble(members=M, combination=name).build(here).functions
+    engine: Any = DeepEnsemble(members=M, combination=name).build(here).engine
     batch = {name: leaf[0] for name, leaf in batches()[0].items()}
     weights = np.array([1, 1, 1, 1, 1, 0, 1, 0], np.float32)
     with jax.set_mesh(here.mesh):
-        state = functions.init()
-        predictions = functions.predict(state, batch)
-        totals = functions.evaluate(state, batch | {"weights": weights})
+        state = programs_of(engine).init()
+        predictions = programs_of(engine).of("predict")(state, batch)
+        totals = programs_of(engine).evaluate(state, batch | {"weights": weights})
     log_p = combination(name).combine(predictions.log_probabilities)
     losses = -np.asarray(log_p)[np.arange(BATCH), batch["targets"]]
     assert predictions.log_probabilities.shape == (M, BATCH, 3)

@@ -12,6 +12,7 @@ from research.data import shapes_only
 from research.models import LinearConfig, Specification
 from research.optimizers import SGD
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of
 
 TABLE = Specification(shape=(6,), outputs=3)
 M, BATCH, STEPS = 3, 8, 6
@@ -38,7 +39,7 @@ def test_members_are_the_states_at_the_end_of_each_cycle() -> None:
         STEPS,
         BATCH,
     )
-    functions: Any = SnapshotEnsemble(members=M).build(setup).functions
+    engine: Any = SnapshotEnsemble(members=M).build(setup).engine
     generator = np.random.default_rng(0)
     batches = [
         {
@@ -48,23 +49,23 @@ def test_members_are_the_states_at_the_end_of_each_cycle() -> None:
         for _ in range(STEPS)
     ]
     rates = [0.15 * (np.cos(np.pi * (t % 2) / 2) + 1) for t in range(STEPS)]
-    with jax.set_mesh(functions.mesh):
-        state = functions.init()
+    with jax.set_mesh(engine.mesh):
+        state = programs_of(engine).init()
         weight, bias = weight_and_bias(jax.tree.map(lambda leaf: leaf[0], state.parameters))
         history = []
         for step, batch in enumerate(batches):
-            state, metrics = functions.step(state, batch)
+            state, metrics = programs_of(engine).step(state, batch)
             assert float(metrics["learning_rate"]) == pytest.approx(rates[step], rel=1e-5)
             logit_gradient = softmax(batch["inputs"] @ weight + bias) - np.eye(3)[batch["targets"]]
             weight = weight - rates[step] * batch["inputs"].T @ logit_gradient / BATCH
             bias = bias - rates[step] * logit_gradient.mean(0)
             history.append((weight, bias))
-            log_p = functions.predict(state, batches[0]).log_probabilities
+            log_p = programs_of(engine).of("predict")(state, batches[0]).log_probabilities
             has_started = np.isfinite(log_p).all((1, 2))
             assert has_started.tolist() == [number <= step // 2 for number in range(M)]
         x = batches[0]["inputs"]
-        combined = jax.jit(lambda state, x: functions.model(state)(x))(state, x)
-        last = weight_and_bias(functions.parameters(state))
+        combined = jax.jit(lambda state, x: engine.model(state)(x))(state, x)
+        last = weight_and_bias(engine.parameters(state))
     for number in range(M):
         member = weight_and_bias(jax.tree.map(lambda leaf, n=number: leaf[n], state.parameters))
         for leaf, expected in zip(member, history[2 * number + 1], strict=True):

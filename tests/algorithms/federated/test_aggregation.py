@@ -37,6 +37,7 @@ from tests.algorithms.federated.tiny import (
     training,
     with_nan,
 )
+from tests.engines import programs_of, with_parameters
 
 UNIFORM = replace(FEDAVG, weighting="uniform")
 ALL_CLIENTS = replace(UNIFORM, clients_per_round=CLIENTS)
@@ -49,16 +50,16 @@ def with_stages(algorithm: Any, *stages: Stage, **settings: Any) -> Any:
 def client_updates(algorithm: Any = UNIFORM) -> np.ndarray:
     """Returns the update of each client of the first round, [cohort, parameters]. Each is computed
     in a round with this client alone."""
-    functions = training(
-        replace(algorithm, clients_per_round=1, aggregate=(), attack=None)
-    ).functions
+    engine = training(replace(algorithm, clients_per_round=1, aggregate=(), attack=None)).engine
     rows, updates = batch(training(algorithm), 0), []
-    with jax.set_mesh(functions.mesh):
+    with jax.set_mesh(engine.mesh):
         for row in range(algorithm.clients_per_round):
             client_batch = only(rows, [row])
             updates.append(
                 initial_parameters()
-                - as_vector(functions.step(functions.init(), client_batch)[0].parameters)
+                - as_vector(
+                    programs_of(engine).step(programs_of(engine).init(), client_batch)[0].parameters
+                )
             )
     return np.array(updates)
 
@@ -91,8 +92,8 @@ def test_updates_are_compressed_and_their_bytes_are_counted() -> None:
             largest = np.argsort(-np.abs(update[array]))[: max(1, round(0.25 * len(update[array])))]
             sparse[row, largest + array.start] = update[array][largest]
     np.testing.assert_allclose(server_change(algorithm), sparse.mean(0), **TOLERANCE)
-    functions = training(algorithm).functions
-    extra_metrics = functions.extra_metrics(5, functions.abstract_state)
+    engine = training(algorithm).engine
+    extra_metrics = engine.extra_metrics(5, engine.abstract_state)
     assert extra_metrics["bytes_sent"] == 3 * (4 * 18 + 8 * (1 + 4))
     assert extra_metrics["bytes_sent_total"] == 5 * extra_metrics["bytes_sent"]
 
@@ -126,9 +127,11 @@ def test_a_mean_of_stacked_updates_equals_the_plain_mean(
 
 def test_stacked_updates_that_are_not_finite_have_no_weight() -> None:
     algorithm = with_stages(UNIFORM, MeanOfAll())
-    functions = training(algorithm).functions
-    with jax.set_mesh(functions.mesh):
-        state, metrics = functions.step(functions.init(), batch_with_nan(algorithm, 0, 1))
+    engine = training(algorithm).engine
+    with jax.set_mesh(engine.mesh):
+        state, metrics = programs_of(engine).step(
+            programs_of(engine).init(), batch_with_nan(algorithm, 0, 1)
+        )
     change = initial_parameters() - as_vector(state.parameters)
     np.testing.assert_allclose(change, client_updates()[[0, 2]].mean(0), **TOLERANCE)
     assert (metrics["clients"], metrics["clients_dropped"]) == (2, 1)
@@ -136,9 +139,11 @@ def test_stacked_updates_that_are_not_finite_have_no_weight() -> None:
 
 def test_updates_are_checked_to_be_finite_before_they_are_quantized() -> None:
     algorithm = with_stages(UNIFORM, Quantize("int8"))
-    functions = training(algorithm).functions
-    with jax.set_mesh(functions.mesh):
-        state, metrics = functions.step(functions.init(), batch_with_nan(algorithm, 0, 1))
+    engine = training(algorithm).engine
+    with jax.set_mesh(engine.mesh):
+        state, metrics = programs_of(engine).step(
+            programs_of(engine).init(), batch_with_nan(algorithm, 0, 1)
+        )
     assert metrics["clients_dropped"] == 1
     updates = client_updates()[[0, 2]]
     step = np.abs(updates).max() / 127
@@ -180,16 +185,16 @@ def test_a_chain_of_several_stages_equals_numpy() -> None:
 def test_clients_send_the_momentum_of_their_updates() -> None:
     """m_k ← β·m_k + (1 - β)·Δ_k for the clients of a round. The server uses the median of m_k."""
     beta, algorithm = 0.6, replace(UNIFORM, clients_per_round=4)
-    functions = training(replace(algorithm, clients_per_round=1)).functions
-    with jax.set_mesh(functions.mesh):
-        first, as_tree = ravel_pytree(functions.init().parameters)
+    engine = training(replace(algorithm, clients_per_round=1)).engine
+    with jax.set_mesh(engine.mesh):
+        first, as_tree = ravel_pytree(programs_of(engine).init().parameters)
         w, m = np.asarray(first, np.float64), np.zeros((CLIENTS, len(first)))
         for step in range(4):
             rows = batch(training(algorithm), step)
             for row, client in enumerate(rows["client"]):
                 client_batch = only(rows, [row])
-                state = functions.with_parameters(functions.init(), as_tree(w.astype(np.float32)))
-                update = w - as_vector(functions.step(state, client_batch)[0].parameters)
+                state = with_parameters(engine, as_tree(w.astype(np.float32)))
+                update = w - as_vector(programs_of(engine).step(state, client_batch)[0].parameters)
                 m[client] = beta * m[client] + (1 - beta) * update
             w = w - np.median(m[rows["client"]], axis=0)
     state, _ = run(with_stages(algorithm, Median(byzantine=0), client_momentum=beta), devices=2)
@@ -220,7 +225,7 @@ def test_a_robust_rule_gets_the_means_of_secure_groups() -> None:
     )
     state, metrics = run(algorithm, rounds=1, devices=2)
     assert metrics[0]["groups"] == 2
-    extra_metrics = training(algorithm, devices=2).functions.extra_metrics(1, state)
+    extra_metrics = training(algorithm, devices=2).engine.extra_metrics(1, state)
     assert extra_metrics["bytes_sent"] == CLIENTS * 2 * 4 * 18
 
 
@@ -234,25 +239,25 @@ def test_groups_can_be_divided_into_larger_groups() -> None:
 
 def test_the_run_ends_if_secure_groups_have_too_few_answers() -> None:
     algorithm = with_stages(ALL_CLIENTS, Clip(10.0), SecureSum(groups=2), Median(byzantine=0))
-    functions = training(algorithm).functions
+    engine = training(algorithm).engine
     rows = with_nan(batch(training(algorithm), 0), range(4))  # 2 clients are left
-    with jax.set_mesh(functions.mesh):
-        before = jax.device_get(functions.init().parameters)
-        state, metrics = functions.step(functions.init(), rows)
+    with jax.set_mesh(engine.mesh):
+        before = jax.device_get(programs_of(engine).init().parameters)
+        state, metrics = programs_of(engine).step(programs_of(engine).init(), rows)
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(state.parameters), before)
-    reason = functions.stop_reason({name: float(value) for name, value in metrics.items()})
+    reason = engine.stop_reason({name: float(value) for name, value in metrics.items()})
     assert reason is not None and reason.startswith("0 groups of clients had enough answers")
 
 
 def test_the_run_ends_if_a_robust_rule_gets_too_few_updates() -> None:
     algorithm = with_stages(ALL_CLIENTS, Krum(byzantine=1))
-    functions = training(algorithm).functions
+    engine = training(algorithm).engine
     rows = with_nan(batch(training(algorithm), 0), range(2))
-    with jax.set_mesh(functions.mesh):
-        before = jax.device_get(functions.init().parameters)
-        state, metrics = functions.step(functions.init(), rows)
+    with jax.set_mesh(engine.mesh):
+        before = jax.device_get(programs_of(engine).init().parameters)
+        state, metrics = programs_of(engine).step(programs_of(engine).init(), rows)
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(state.parameters), before)
-    reason = functions.stop_reason({name: float(value) for name, value in metrics.items()})
+    reason = engine.stop_reason({name: float(value) for name, value in metrics.items()})
     assert reason is not None and reason.startswith(
         "4 of 6 clients answered, and the robust rule in --algorithm.aggregate needs 5: use more "
         "--algorithm.clients-per-round"

@@ -24,6 +24,7 @@ from tests.algorithms.federated.tiny import (
     run,
     training,
 )
+from tests.engines import programs_of
 
 POISSON = FedAvg(**BASE, sampling="poisson", weighting="uniform")
 Q = POISSON.clients_per_round / CLIENTS
@@ -52,15 +53,17 @@ def test_clients_are_sampled_independently() -> None:
 def test_a_round_equals_the_equation_of_mcmahan_2018() -> None:
     """Without noise: w + Σ clip(Δ_k) / (q·K). The divisor is the expected number of clients, not
     the actual one."""
-    functions = training(FedAvg(**{**BASE, "clients_per_round": 1}, weighting="uniform")).functions
+    engine = training(FedAvg(**{**BASE, "clients_per_round": 1}, weighting="uniform")).engine
     rows = batch(training(private()), 0)
     del rows["privacy_key"]
     updates = []
-    with jax.set_mesh(functions.mesh):
+    with jax.set_mesh(engine.mesh):
         for row in np.flatnonzero(rows.pop("sampled")):
             client_batch = only(rows, [row])
             updates.append(
-                as_vector(functions.step(functions.init(), client_batch)[0].parameters)
+                as_vector(
+                    programs_of(engine).step(programs_of(engine).init(), client_batch)[0].parameters
+                )
                 - initial_parameters()
             )
     norms = np.linalg.norm(updates, axis=1)
@@ -99,15 +102,15 @@ def test_a_round_without_clients_adds_only_noise() -> None:
     rows = batch(federated, 0)
     nobody = np.zeros(federated.batches.cohort, bool)
     with jax.set_mesh(federated.setup.mesh):
-        functions = federated.functions
-        state, metrics = functions.step(
-            functions.init(), rows | {"sampled": nobody, "present": nobody}
+        engine = federated.engine
+        state, metrics = programs_of(engine).step(
+            programs_of(engine).init(), rows | {"sampled": nobody, "present": nobody}
         )
         assert (
             np.isfinite(as_vector(state.parameters)).all() and as_vector(state.parameters).std() > 0
         )
         assert metrics["loss"] == 0 and metrics["clients"] == 0
-    assert functions.stop_reason({name: float(value) for name, value in metrics.items()}) is None
+    assert engine.stop_reason({name: float(value) for name, value in metrics.items()}) is None
 
 
 def test_resolve_sets_noise_and_seed_once() -> None:

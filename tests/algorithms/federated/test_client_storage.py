@@ -12,11 +12,11 @@ import pytest
 
 from research.algorithms import Scaffold
 from research.algorithms.federated.engine.client_storage import (
-    HostStorageFunctions,
+    HostStorageRound,
     fits_on_device,
     zeros,
 )
-from research.algorithms.federated.engine.functions import FederatedFunctions
+from research.algorithms.federated.engine.run_round import RoundOfRun
 from research.data import shapes_only
 from research.errors import UserError
 from research.run_folder.storage.memory.snapshots import Snapshots, restore
@@ -39,6 +39,7 @@ from tests.algorithms.federated.tiny import (
     setup,
     training,
 )
+from tests.engines import programs_of, with_parameters
 from tests.small_devices import report_memory
 
 pytestmark = pytest.mark.usefixtures("optimized")
@@ -56,11 +57,11 @@ def on_host(algorithm: Any) -> Any:
     return replace(algorithm, client_storage="host")
 
 
-def functions_for(algorithm: Any, clients: int) -> Any:
+def engine_for(algorithm: Any, clients: int) -> Any:
     """Returns the functions for a number of clients, without their data."""
     run_setup = setup(algorithm)
     data = shapes_only(run_setup.data.specification, "examples", 100, clients)
-    return algorithm.build(run_setup._replace(data=data)).functions
+    return algorithm.build(run_setup._replace(data=data)).engine
 
 
 @pytest.mark.exhaustive
@@ -85,34 +86,34 @@ def test_rounds_are_resumed_bit_for_bit(algorithm: Any, later_storage: Any, tmp_
     """Law 2, also if the resumed run has another `client_storage`. A checkpoint has the client
     states of its step, although the next rounds change them while it is written."""
     federated = training(on_host(algorithm))
-    functions = federated.functions
-    resumed_functions = training(replace(algorithm, client_storage=later_storage)).functions
+    engine = federated.engine
+    later = training(replace(algorithm, client_storage=later_storage))
     with (
         jax.set_mesh(federated.setup.mesh),
         contextlib.closing(Checkpoints(tmp_path)) as checkpoints,
     ):
-        state = functions.init()
+        state = programs_of(engine).init()
         for step in range(4):
             if step == 2:
                 checkpoints.save(2, state)
-            state, _ = functions.step(state, batch(federated, step))
+            state, _ = programs_of(engine).step(state, batch(federated, step))
         checkpoints.wait()
-        _, resumed = checkpoints.restore(resumed_functions.abstract_state)
+        _, resumed = checkpoints.restore(later.engine.abstract_state)
         for step in (2, 3):
-            resumed, _ = resumed_functions.step(resumed, batch(federated, step))
+            resumed, _ = later.programs.step(resumed, batch(federated, step))
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(resumed), jax.device_get(state))
 
 
 @pytest.mark.exhaustive
 def test_a_snapshot_in_memory_has_the_client_states(tmp_path: Path) -> None:
     federated = training(on_host(DITTO))
-    functions = federated.functions
+    engine = federated.engine
     with jax.set_mesh(federated.setup.mesh):
-        state, _ = functions.step(functions.init(), batch(federated, 0))
+        state, _ = programs_of(engine).step(programs_of(engine).init(), batch(federated, 0))
         Snapshots(tmp_path, "run", 1).save(1, state)
         before = jax.device_get(jax.tree.map(np.array, state))
-        functions.step(state, batch(federated, 1))
-        restored = restore(tmp_path, "run", 1, functions.abstract_state)
+        programs_of(engine).step(state, batch(federated, 1))
+        restored = restore(tmp_path, "run", 1, engine.abstract_state)
     assert all(isinstance(leaf, np.ndarray) for leaf in jax.tree.leaves(restored.clients))
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(restored), before)
 
@@ -125,10 +126,13 @@ def test_a_larger_population_needs_memory_for_its_client_states_only(storage: An
     algorithm, memory = replace(SCAFFOLD, client_storage=storage), []
     rows = batch(training(SCAFFOLD), 0)
     for population in (100, 100_000):
-        functions = functions_for(algorithm, population)
-        with jax.set_mesh(functions.mesh):
+        engine = engine_for(algorithm, population)
+        with jax.set_mesh(engine.mesh):
             memory.append(
-                functions.step.lower(functions.abstract_state, rows).compile().memory_analysis()
+                programs_of(engine)
+                .step.lower(engine.abstract_state, rows)
+                .compile()
+                .memory_analysis()
             )
     row = 4 * (FEATURES + 1) * CLASSES
     extra_bytes = memory[1].argument_size_in_bytes - memory[0].argument_size_in_bytes
@@ -142,15 +146,15 @@ def test_a_larger_population_needs_memory_for_its_client_states_only(storage: An
 )
 def test_client_states_of_zeros_take_no_memory() -> None:
     """A client's state takes memory only after its first round."""
-    functions = functions_for(on_host(SCAFFOLD), 10**7)
-    with jax.set_mesh(functions.mesh):
+    engine = engine_for(on_host(SCAFFOLD), 10**7)
+    with jax.set_mesh(engine.mesh):
         before = resident_memory()
-        state = functions.init()
+        state = programs_of(engine).init()
         table = jax.tree.leaves(state.clients)
         assert sum(leaf.nbytes for leaf in table) == 10**7 * 4 * (FEATURES + 1) * CLASSES
         assert resident_memory() - before < 3 * 10**8
         rows = batch(training(SCAFFOLD), 0)
-        state, _ = functions.step(state, rows)
+        state, _ = programs_of(engine).step(state, rows)
         assert resident_memory() - before < 3 * 10**8
     changed = np.flatnonzero(table[0].reshape(10**7, -1)[:CLIENTS].any(axis=1))
     np.testing.assert_array_equal(changed, np.sort(rows["client"]))
@@ -169,11 +173,11 @@ def test_a_client_state_takes_little_more_memory_than_its_size() -> None:
 
 
 def test_client_states_start_with_given_parameters() -> None:
-    functions = training(on_host(DITTO)).functions
-    with jax.set_mesh(functions.mesh):
-        state = functions.init()
+    engine = training(on_host(DITTO)).engine
+    with jax.set_mesh(engine.mesh):
+        state = programs_of(engine).init()
         other = jax.tree.map(lambda leaf: leaf + 1, state.parameters)
-        changed = functions.with_parameters(state, other)
+        changed = with_parameters(engine, other)
     for rows, leaf in zip(jax.tree.leaves(changed.clients), jax.tree.leaves(other), strict=True):
         np.testing.assert_array_equal(rows, np.broadcast_to(leaf, (CLIENTS, *leaf.shape)))
 
@@ -181,16 +185,16 @@ def test_client_states_start_with_given_parameters() -> None:
 def test_auto_storage_depends_on_the_memory_of_a_device(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    state = training(SCAFFOLD).functions.abstract_state
+    state = training(SCAFFOLD).engine.abstract_state
     size = CLIENTS * 4 * 18
     assert fits_on_device(state)  # the memory of a CPU is not known
-    for limit, kind in ((4 * size, FederatedFunctions), (4 * size - 4, HostStorageFunctions)):
+    for limit, kind in ((4 * size, RoundOfRun), (4 * size - 4, HostStorageRound)):
         report_memory(monkeypatch, limit)
-        assert type(build(SCAFFOLD).functions) is kind
+        assert type(build(SCAFFOLD).engine) is kind
     # Other arrays leave too little of a large device.
     report_memory(monkeypatch, 10**9, lambda device: 10**9 - size)
     monkeypatch.setattr(jax, "live_arrays", list)  # the states of earlier tests
-    assert type(build(SCAFFOLD).functions) is HostStorageFunctions
+    assert type(build(SCAFFOLD).engine) is HostStorageRound
 
 
 def test_an_error_names_the_option_and_a_fix(monkeypatch: pytest.MonkeyPatch) -> None:

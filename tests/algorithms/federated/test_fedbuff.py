@@ -34,9 +34,9 @@ ROUNDS = 6
 
 def run(algorithm: FedBuff, rounds: int = ROUNDS, devices: int = 1) -> tuple[Any, list[int]]:
     """Returns the state after some rounds, and the staleness of all arrivals."""
-    functions = training(algorithm, devices=devices).functions
+    engine = training(algorithm, devices=devices).engine
     staleness = [
-        number for step in range(rounds) for number in functions.extra_inputs(step)["staleness"]
+        number for step in range(rounds) for number in engine.extra_inputs(step)["staleness"]
     ]
     return run_rounds(algorithm, rounds, devices=devices)[0], staleness
 
@@ -55,7 +55,7 @@ def expected_run(algorithm: FedBuff, rounds: int = ROUNDS) -> tuple[np.ndarray, 
         now, slot, start, start_version = heapq.heappop(queue)
         staleness.append(version - start_version)
         round = batch(federated, version)
-        client = np.sort(round["client"])[federated.functions.client_ranks(version)[len(updates)]]
+        client = np.sort(round["client"])[federated.engine.client_ranks(version)[len(updates)]]
         row = int(np.flatnonzero(np.equal(round["client"], client))[0])
         w_k = start.copy()
         for client_batch in batches_of(round, row):
@@ -98,15 +98,15 @@ def test_a_run_is_resumed_from_its_state() -> None:
     whole, _ = run(FEDBUFF)
     after_two, _ = run(FEDBUFF, rounds=2)
     with jax.set_mesh(federated.setup.mesh):
-        state = jax.device_put(after_two, federated.functions.shardings)
+        state = jax.device_put(after_two, federated.engine.shardings)
         for step in range(2, ROUNDS):
-            state, _ = federated.functions.step(state, batch(federated, step))
+            state, _ = federated.programs.step(state, batch(federated, step))
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(state), whole)
 
 
 def test_virtual_time_and_staleness_are_logged() -> None:
-    functions = training(FEDBUFF).functions
-    metrics = [functions.extra_metrics(step, functions.abstract_state) for step in (1, 4, 40)]
+    engine = training(FEDBUFF).engine
+    metrics = [engine.extra_metrics(step, engine.abstract_state) for step in (1, 4, 40)]
     seconds = [row["virtual_seconds"] for row in metrics]
     assert seconds == sorted(seconds) and seconds[0] > 0
     # 5 slots with a mean duration of 1 s: 40 rounds of 3 arrivals take about 24 s.
@@ -122,8 +122,8 @@ def test_slots_whose_client_fails_continue() -> None:
     rows = batch(federated, 0)
     assert 0 < rows["present"].sum() < CLIENTS
     with jax.set_mesh(federated.setup.mesh):
-        before = as_vector(federated.functions.init().parameters)
-        state, metrics = federated.functions.step(federated.functions.init(), rows)
+        before = as_vector(federated.programs.init().parameters)
+        state, metrics = federated.programs.step(federated.programs.init(), rows)
     table = as_matrix(state.clients, CLIENTS)
     last = rows["place"][-1]
     np.testing.assert_array_equal(table[last], as_vector(state.parameters).astype(np.float32))

@@ -40,6 +40,6 @@ def test_rounds_equal_the_algorithm() -> None:
 
 
 def test_the_state_of_the_server_is_not_sent() -> None:
-    functions = training(ALGORITHM).functions
-    sent = functions.extra_metrics(1, functions.abstract_state)["bytes_sent"]
+    engine = training(ALGORITHM).engine
+    sent = engine.extra_metrics(1, engine.abstract_state)["bytes_sent"]
     assert sent == 2 * 4 * len(initial_parameters()) * ALGORITHM.clients_per_round

@@ -37,6 +37,7 @@ from tests.algorithms.federated.tiny import (
     training,
     with_nan,
 )
+from tests.engines import programs_of
 
 ALL_CLIENTS = {**BASE, "clients_per_round": CLIENTS}
 
@@ -155,34 +156,36 @@ def batch_with_nan(algorithm: Any, step: int, row: int) -> dict[str, np.ndarray]
 @pytest.mark.parametrize("failure_rate", [0.0, 0.3])
 def test_a_run_ends_at_its_first_update_that_is_not_finite(failure_rate: float) -> None:
     algorithm = replace(FEDAVG, failure_rate=failure_rate)
-    functions = training(algorithm).functions
+    engine = training(algorithm).engine
     rounds = (batch(training(algorithm), step) for step in range(20))
     clean = next(each for each in rounds if each["present"].sum() == 3 - bool(failure_rate))
     reasons = []
     for round in clean, with_nan(clean, [clean["present"].argmax()]):
-        with jax.set_mesh(functions.mesh):
-            _, metrics = functions.step(functions.init(), round)
-        reasons.append(functions.stop_reason(jax.tree.map(float, metrics)))
+        with jax.set_mesh(engine.mesh):
+            _, metrics = programs_of(engine).step(programs_of(engine).init(), round)
+        reasons.append(engine.stop_reason(jax.tree.map(float, metrics)))
     assert reasons[0] is None and "1 of this round's clients is not finite" in reasons[1]
 
 
 def test_a_robust_run_ends_if_many_updates_are_not_finite() -> None:
     robust = replace(FEDAVG, aggregate=(Median(byzantine=0),), weighting="uniform")
-    functions = training(robust).functions
+    engine = training(robust).engine
     metrics = {"clients": 2, "step": 30}
-    assert functions.stop_reason(metrics | {"clients_dropped": 5}) is None
-    assert "30 updates" in functions.stop_reason(metrics | {"clients_dropped": 30})
-    failing = training(replace(robust, failure_rate=0.3)).functions
+    assert engine.stop_reason(metrics | {"clients_dropped": 5}) is None
+    assert "30 updates" in engine.stop_reason(metrics | {"clients_dropped": 30})
+    failing = training(replace(robust, failure_rate=0.3)).engine
     assert failing.stop_reason(metrics | {"clients_dropped": 30}) is None
 
 
 def test_an_update_that_is_not_finite_is_dropped_and_counted() -> None:
-    functions = training(FEDAVG).functions
-    with jax.set_mesh(functions.mesh):
-        state, metrics = functions.step(functions.init(), batch_with_nan(FEDAVG, 0, 1))
+    engine = training(FEDAVG).engine
+    with jax.set_mesh(engine.mesh):
+        state, metrics = programs_of(engine).step(
+            programs_of(engine).init(), batch_with_nan(FEDAVG, 0, 1)
+        )
         finite_clients = only(batch(training(FEDAVG), 0), [0, 2])
-        functions_of_two = training(replace(FEDAVG, clients_per_round=2)).functions
-        expected, _ = functions_of_two.step(functions_of_two.init(), finite_clients)
+        of_two = training(replace(FEDAVG, clients_per_round=2)).programs
+        expected, _ = of_two.step(of_two.init(), finite_clients)
     jax.tree.map(
         lambda a, b: np.testing.assert_allclose(a, b, **TOLERANCE),
         state.parameters,
@@ -193,16 +196,18 @@ def test_an_update_that_is_not_finite_is_dropped_and_counted() -> None:
 
 
 def test_a_round_with_too_few_answers_changes_nothing_and_ends_the_run() -> None:
-    functions = training(replace(FEDAVG, min_clients=3)).functions
-    with jax.set_mesh(functions.mesh):
-        before = jax.device_get(functions.init().parameters)
-        state, metrics = functions.step(functions.init(), batch_with_nan(FEDAVG, 0, 1))
+    engine = training(replace(FEDAVG, min_clients=3)).engine
+    with jax.set_mesh(engine.mesh):
+        before = jax.device_get(programs_of(engine).init().parameters)
+        state, metrics = programs_of(engine).step(
+            programs_of(engine).init(), batch_with_nan(FEDAVG, 0, 1)
+        )
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(state.parameters), before)
-    reason = functions.stop_reason({name: float(value) for name, value in metrics.items()})
+    reason = engine.stop_reason({name: float(value) for name, value in metrics.items()})
     assert reason is not None and reason.startswith(
         "2 of 3 clients answered, and --algorithm.min-clients is 3: use more"
     )
-    assert functions.stop_reason({"clients": 3.0}) is None
+    assert engine.stop_reason({"clients": 3.0}) is None
 
 
 def test_clients_that_fail_keep_their_state() -> None:
@@ -210,7 +215,7 @@ def test_clients_that_fail_keep_their_state() -> None:
     rows = batch(federated, 0)
     assert 0 < rows["present"].sum() < CLIENTS
     with jax.set_mesh(federated.setup.mesh):
-        state, _ = federated.functions.step(federated.functions.init(), rows)
+        state, _ = federated.programs.step(federated.programs.init(), rows)
     changed = np.abs(jax.tree.leaves(state.clients)[0]).reshape(CLIENTS, -1).sum(axis=1)
     np.testing.assert_array_equal(changed[rows["client"]] > 0, rows["present"])
 
@@ -241,7 +246,7 @@ def test_the_compiled_round_sums_updates_once() -> None:
         for array in visit.computation.operands(visit.instruction)
     ]
     parameters = sum(
-        leaf.size for leaf in jax.tree.leaves(federated.functions.abstract_state.parameters)
+        leaf.size for leaf in jax.tree.leaves(federated.engine.abstract_state.parameters)
     )
     assert sum(size for size in sizes if size > 1) == parameters
     assert all(

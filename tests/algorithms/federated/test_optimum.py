@@ -29,6 +29,7 @@ from research.data import Natural
 from research.experiment import SGD, ArraysConfig, LinearConfig, MeshConfig
 from research.runs.preparation.prepare import prepare
 from tests.algorithms.federated.tiny import as_matrix, as_vector, batch
+from tests.engines import programs_of
 
 PARTIAL = {"partition": Natural(min_examples=2), "clients_per_round": 2, "local_epochs": 5}
 ALL = {"partition": Natural(min_examples=2), "clients_per_round": 4}
@@ -57,11 +58,11 @@ def trained(algorithm, rate=0.1, rounds=400, y=Y, examples=64, **schedule):
         run=RunConfig(steps=rounds, compilation_cache=False),
     )
     run = prepare(experiment, MeshConfig().build(jax.devices()[:1]))
-    functions = run.training.functions
+    engine = run.training.engine
     with jax.set_mesh(run.mesh):
-        state = functions.init()
+        state = programs_of(engine).init()
         for step in range(rounds):
-            state, metrics = functions.step(state, batch(run.training, step))
+            state, metrics = programs_of(engine).step(state, batch(run.training, step))
     return jax.device_get(state), jax.device_get(metrics)
 
 

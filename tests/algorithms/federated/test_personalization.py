@@ -40,6 +40,7 @@ from tests.algorithms.federated.tiny import (
     run,
     training,
 )
+from tests.engines import programs_of
 
 BIAS = slice(0, CLASSES)
 """Parameters that clients keep in these tests: a linear model has a head only."""
@@ -197,9 +198,9 @@ def test_ifca_separates_clients_with_different_labels() -> None:
     labels[0] = 2  # every label has an example
     federated = build(algorithm, data=dataset(labels))
     with jax.set_mesh(federated.setup.mesh):
-        state = federated.functions.init()
+        state = federated.programs.init()
         for step in range(20):
-            state, _ = federated.functions.step(state, batch(federated, step))
+            state, _ = federated.programs.step(state, batch(federated, step))
     models = as_matrix(jax.device_get(state.parameters), 2)
     losses = [
         [loss(w, INPUTS[is_own], labels[is_own]) for w in models]
@@ -245,12 +246,12 @@ def test_the_model_of_a_client_may_be_split(algorithm: Any) -> None:
     for mesh in (MeshConfig(data=1), MeshConfig(replica=2, fsdp=2, tensor=2, data=1)):
         federated = build(algorithm, mesh=mesh, model=MLPConfig(widths=(8,), activation="tanh"))
         with jax.set_mesh(federated.setup.mesh):
-            state = federated.functions.init()
+            state = federated.programs.init()
             for step in range(2):
                 rows = batch(federated, step)
-                state, _ = federated.functions.step(state, rows)
+                state, _ = federated.programs.step(state, rows)
             totals = [np.zeros(3)]
-            if federated.functions.personalizes:
+            if federated.engine.personalizes:
                 totals = list(personal_metrics(federated, state).values())
         results.append((jax.device_get(state), totals))
     assert len(set(rows["steps"][: CLIENTS // 2] - rows["steps"][CLIENTS // 2 :])) > 1
@@ -262,20 +263,20 @@ def test_the_model_of_a_client_may_be_split(algorithm: Any) -> None:
 def test_rounds_are_resumed_bit_for_bit(algorithm: Any, tmp_path: Path) -> None:
     """Law 2: a checkpoint has the heads, the personal models and the models of clusters."""
     federated = training(algorithm)
-    functions = federated.functions
+    engine = federated.engine
     with (
         jax.set_mesh(federated.setup.mesh),
         contextlib.closing(Checkpoints(tmp_path)) as checkpoints,
     ):
-        state = functions.init()
+        state = programs_of(engine).init()
         for step in range(4):
-            state, _ = functions.step(state, batch(federated, step))
+            state, _ = programs_of(engine).step(state, batch(federated, step))
             if step == 1:
                 checkpoints.save(2, state)
                 checkpoints.wait()
-        _, resumed = checkpoints.restore(functions.abstract_state)
+        _, resumed = checkpoints.restore(engine.abstract_state)
         for step in (2, 3):
-            resumed, _ = functions.step(resumed, batch(federated, step))
+            resumed, _ = programs_of(engine).step(resumed, batch(federated, step))
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(resumed), jax.device_get(state))
 
 
@@ -287,8 +288,8 @@ def test_heads_and_personal_models_are_not_sent() -> None:
         (CLUSTERS, (3 + 1) * parameters),
         (AGNOSTIC, 2 * (parameters + 1)),
     ):
-        functions = training(algorithm).functions
-        metrics = functions.extra_metrics(2, functions.abstract_state)
+        engine = training(algorithm).engine
+        metrics = engine.extra_metrics(2, engine.abstract_state)
         assert metrics["bytes_sent"] == algorithm.clients_per_round * 4 * numbers
         assert metrics["bytes_sent_total"] == 2 * metrics["bytes_sent"]
 
@@ -311,9 +312,9 @@ def train_and_evaluate(algorithm: Any, devices: int = 1) -> tuple[Any, dict[str,
         evaluated_trainings[key] = build(algorithm, devices=devices, data=data)
     federated = evaluated_trainings[key]
     with jax.set_mesh(federated.setup.mesh):
-        state = federated.functions.init()
+        state = federated.programs.init()
         for step in range(4):
-            state, _ = federated.functions.step(state, batch(federated, step))
+            state, _ = federated.programs.step(state, batch(federated, step))
         return jax.device_get(state), personal_metrics(federated, state)
 
 
@@ -353,7 +354,7 @@ def test_clients_are_fine_tuned_before_they_are_evaluated() -> None:
             w = w - RATE * gradient(w, *batches[step % len(batches)])
         losses.append(loss(w, *examples_of(client)))
     assert metrics["personal_loss_mean"] == pytest.approx(np.mean(losses), rel=1e-5)
-    assert not training(FEDAVG).functions.personalizes
+    assert not training(FEDAVG).engine.personalizes
 
 
 # Errors -------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import numpy as np
 
 from research.algorithms import Algorithm, FedAvg, Setup
 from research.algorithms.federated.engine.base import FederatedAlgorithm
-from research.algorithms.federated.engine.functions import FederatedTraining
+from research.algorithms.federated.engine.training import FederatedTraining
 from research.data import Dataset, LabeledArrays, Natural
 from research.data.dataset import NaturalClients
 from research.models import LinearConfig, Specification
@@ -86,7 +86,7 @@ def build(algorithm: Any, **options: Any) -> Any:
 def batch(federated: FederatedTraining, step: int) -> dict[str, Any]:
     """Returns the batch and the extra inputs of a round, on the host."""
     rows = federated.batches.rows(step, range(federated.batches.cohort))
-    return rows | federated.functions.extra_inputs(step)
+    return rows | federated.engine.extra_inputs(step)
 
 
 def only(round: dict[str, Any], rows: Sequence[int]) -> dict[str, Any]:
@@ -107,9 +107,9 @@ def run(
     """Returns the state after some rounds, and the metrics of each round."""
     federated, metrics = training(algorithm, **options), []
     with jax.set_mesh(federated.setup.mesh):
-        state = federated.functions.init()
+        state = federated.programs.init()
         for step in range(rounds):
-            state, round_metrics = federated.functions.step(state, batch(federated, step))
+            state, round_metrics = federated.programs.step(state, batch(federated, step))
             metrics.append({name: float(value) for name, value in round_metrics.items()})
     return jax.device_get(state), metrics
 
@@ -118,7 +118,7 @@ def initial_parameters(algorithm: FederatedAlgorithm = FEDAVG) -> np.ndarray:
     """Returns the initial parameters as a vector."""
     federated = training(algorithm)
     with jax.set_mesh(federated.setup.mesh):
-        return as_vector(federated.functions.single.init().parameters)
+        return as_vector(federated.engine.single.init().parameters)
 
 
 # In NumPy, with parameters w as a vector ----------------------------------------------------------

@@ -11,11 +11,11 @@ import pytest
 
 from research.algorithms import DPFTRL, DPSGD, AdaptiveClip, Setup, Synchronous
 from research.algorithms.private.engine.base import (
-    Mechanism,
     NormMethod,
     PrivateAlgorithm,
-    PrivateFunctions,
+    private_engine,
 )
+from research.algorithms.private.engine.mechanism import Mechanism, PrivateEngine
 from research.data import CyclicBatches, DistillationData, ImagesConfig, PoissonBatches
 from research.errors import UserError
 from research.experiment import Experiment
@@ -34,6 +34,7 @@ from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Event, Quantile
 from research.privacy.keys import SimulatedKeys
 from research.tools.reproduction.network import Convolution, Dense, Network
+from tests.engines import programs_of
 
 TABLE = Specification((5,), 3)
 RATE, EXPECTED = 0.5, 20.0
@@ -57,10 +58,10 @@ def private(
     norm_method: NormMethod = "auto",
     seed: int = 2**63 + 5,
     **mechanism: Any,
-) -> PrivateFunctions:
+) -> PrivateEngine:
     settings = {"clip_norm": 1.0, "keys": SimulatedKeys(seed)} | mechanism
     single = single_model(model, specification, mesh)
-    return PrivateFunctions(
+    return private_engine(
         single, Mechanism(Event(noise, 0.125), EXPECTED, **settings), 2, norm_method
     )
 
@@ -77,23 +78,21 @@ def batch_for(specification: Specification, drawn: int = DRAWN) -> dict[str, np.
     return {"inputs": inputs.astype(np.float32), "targets": targets, "weights": weights}
 
 
-def step(
-    functions: PrivateFunctions, rows: dict[str, np.ndarray], steps: int = 1
-) -> tuple[Any, Any]:
+def step(engine: PrivateEngine, rows: dict[str, np.ndarray], steps: int = 1) -> tuple[Any, Any]:
     """Returns the state and the metrics after some steps with the same batch, as NumPy arrays."""
-    with jax.set_mesh(functions.mesh):
-        state = functions.init()
+    with jax.set_mesh(engine.mesh):
+        state = programs_of(engine).init()
         for i in range(steps):
-            batch = place_batch(rows, batch_sharding(functions.mesh, ROWS // 2), ROWS)
-            state, metrics = functions.step(state, batch | functions.extra_inputs(i))
+            batch = place_batch(rows, batch_sharding(engine.mesh, ROWS // 2), ROWS)
+            state, metrics = programs_of(engine).step(state, batch | engine.extra_inputs(i))
         return jax.device_get((state, metrics))
 
 
-def clipped_sum(functions: PrivateFunctions, rows: dict[str, np.ndarray]) -> Any:
-    with jax.set_mesh(functions.mesh):
-        state = functions.init()
-        batch = place_batch(rows, batch_sharding(functions.mesh, ROWS // 2), ROWS)
-        summed = jax.jit(functions.clipped_sum)
+def clipped_sum(engine: PrivateEngine, rows: dict[str, np.ndarray]) -> Any:
+    with jax.set_mesh(engine.mesh):
+        state = programs_of(engine).init()
+        batch = place_batch(rows, batch_sharding(engine.mesh, ROWS // 2), ROWS)
+        summed = jax.jit(engine.clipped_sum)
         return jax.device_get(summed(state.parameters, state.bounds, batch, jax.random.key(1)))
 
 
@@ -132,9 +131,9 @@ def test_noise_has_the_standard_deviation_that_is_accounted() -> None:
     model, specification, bound, noise = MLPConfig(widths=(64,)), Specification((200,), 3), 0.5, 4.0
 
     def noise_of_step(seed: int, steps: int) -> np.ndarray:
-        functions = private(model, specification, noise=noise, clip_norm=bound, seed=seed)
+        engine = private(model, specification, noise=noise, clip_norm=bound, seed=seed)
         empty_batch = batch_for(specification, drawn=0)
-        states = [step(functions, empty_batch, n)[0].parameters for n in (steps, steps + 1)]
+        states = [step(engine, empty_batch, n)[0].parameters for n in (steps, steps + 1)]
         leaves = [np.concatenate([x.ravel() for x in jax.tree.leaves(s)]) for s in states]
         return (leaves[0] - leaves[1]) / RATE
 
@@ -150,10 +149,10 @@ def test_noise_of_dp_ftrl_has_the_covariance_of_the_matrix() -> None:
     """The covariance of the noise between steps is (z·L/(q·N))²·(CᵀC)⁻¹."""
     model, specification, bound, noise = MLPConfig(widths=(64,)), Specification((200,), 3), 0.5, 4.0
     steps, bands = 5, 3
-    functions = private(model, specification, ONE, noise, clip_norm=bound, bands=bands)
+    engine = private(model, specification, ONE, noise, clip_norm=bound, bands=bands)
     empty_batch = batch_for(specification, drawn=0)
-    states = [functions.init().parameters]
-    states += [step(functions, empty_batch, n)[0].parameters for n in range(1, steps + 1)]
+    states = [programs_of(engine).init().parameters]
+    states += [step(engine, empty_batch, n)[0].parameters for n in range(1, steps + 1)]
     leaves = [np.concatenate([np.ravel(x) for x in jax.tree.leaves(s)]) for s in states]
     noise_of_steps = (
         np.diff(np.array(leaves, np.float64), axis=0) * -EXPECTED / (RATE * noise * bound)
@@ -208,12 +207,12 @@ def test_layers_are_clipped_to_equal_parts_of_the_bound() -> None:
     model = MLPConfig(widths=(4, 4), activation="tanh")
     rows = batch_for(TABLE)
     unclipped = clipped_sum(private(model, clip_norm=1e9), rows)
-    functions = private(model, clip_norm=0.3, clip_by_layer=True)
-    assert functions.groups.size == 3
+    engine = private(model, clip_norm=0.3, clip_by_layer=True)
+    assert engine.groups.size == 3
     # With a single example, the norm of each layer is at most C / √3.
     rows["weights"] = np.eye(ROWS, dtype=np.float32)[0]
     gradients = clipped_sum(private(model, clip_norm=1e9), rows).gradients
-    clipped = clipped_sum(functions, rows).gradients
+    clipped = clipped_sum(engine, rows).gradients
     assert unclipped.clipped == 0
     for layer in (("hidden", "layer_0"), ("hidden", "layer_1"), ("output",)):
         clipped_layer, layer_gradients = clipped, gradients
@@ -239,8 +238,8 @@ def test_adaptive_clipping_equals_the_equations_of_andrew_2021() -> None:
     assert state.bounds[0] == pytest.approx(bound * np.exp(-rate * (share - target)), rel=1e-5)
 
     much_noise = Quantile(target, rate, deviation=2.0)
-    functions = private(noise=2.0, quantile=much_noise)
-    assert functions.noise_multiplier == pytest.approx((2.0**-2 - 4.0**-2) ** -0.5)
+    engine = private(noise=2.0, quantile=much_noise)
+    assert engine.noise_multiplier == pytest.approx((2.0**-2 - 4.0**-2) ** -0.5)
     with pytest.raises(UserError, match="--algorithm.adaptive-clip.noise must be above 1 "):
         private(noise=2.0, quantile=much_noise._replace(deviation=0.9))
 
@@ -330,7 +329,7 @@ def test_batches_and_accounting_describe_the_same_sampling(
     assert batches.probability == pytest.approx(event.sampling_probability, rel=1e-7)
     assert event.groups == (14 if kind is CyclicBatches else 0)  # 1,437 / 100
     assert training.batch_layout.count == batches.count >= 100
-    state = training.functions.init()
+    state = training.programs.init()
     assert training.account.last_step(state, 0, 20) == 20
     assert training.account.observe(state)["epsilon"] == 0
 
@@ -392,9 +391,9 @@ def test_a_step_with_exact_noise_has_the_same_sum_and_the_accounted_noise() -> N
     assert states[0].bounds == pytest.approx(states[1].bounds, rel=1e-4)
 
     model, specification, bound, noise = MLPConfig(widths=(64,)), Specification((200,), 3), 0.5, 4.0
-    functions = private(model, specification, noise=noise, clip_norm=bound, **exact)
+    engine = private(model, specification, noise=noise, clip_norm=bound, **exact)
     first, second = (
-        step(functions, batch_for(specification, drawn=0), n)[0].parameters for n in (1, 2)
+        step(engine, batch_for(specification, drawn=0), n)[0].parameters for n in (1, 2)
     )
     sample = np.concatenate(
         [np.ravel(a - b) for a, b in zip(*map(jax.tree.leaves, (first, second)), strict=True)]
@@ -405,19 +404,19 @@ def test_a_step_with_exact_noise_has_the_same_sum_and_the_accounted_noise() -> N
 
 def test_one_example_moves_the_exact_sum_by_no_more_than_its_sensitivity() -> None:
     """Also if another example takes its row, as in a batch without it."""
-    functions, rows = private(noise=1.0, exact_summands=ROWS, clip_norm=0.5), batch_for(TABLE)
+    engine, rows = private(noise=1.0, exact_summands=ROWS, clip_norm=0.5), batch_for(TABLE)
     used = np.flatnonzero(rows["weights"])
     without = {name: leaf.copy() for name, leaf in rows.items()}
     for leaf in without.values():
         leaf[used[0]] = leaf[used[-1]]
     without["weights"][used[-1]] = 0
     whole, fewer = (
-        np.concatenate([np.ravel(x) for x in jax.tree.leaves(clipped_sum(functions, r).gradients)])
+        np.concatenate([np.ravel(x) for x in jax.tree.leaves(clipped_sum(engine, r).gradients)])
         for r in (rows, without)
     )
     assert whole.dtype == np.int32
     change = np.linalg.norm(whole.astype(np.float64) - fewer)
-    assert 0.9 * functions.grid.steps < change <= functions.grid.sensitivity
+    assert 0.9 * engine.grid.steps < change <= engine.grid.sensitivity
 
 
 def test_exact_noise_needs_the_gradient_of_each_example() -> None:

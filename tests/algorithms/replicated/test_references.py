@@ -25,6 +25,7 @@ from research.experiment import SGD, Adam, ArraysConfig, LinearConfig, MeshConfi
 from research.runs.preparation.prepare import prepare
 from tests.algorithms.replicated import one_device
 from tests.algorithms.replicated.one_device import CLOSE, rule_of, shapes
+from tests.engines import programs_of
 
 X, Y = np.random.default_rng(0).normal(size=(2, 10, 2, 3, 8)).astype(np.float32)
 """[steps, replicas, examples, features] of a linear regression, which starts at zero."""
@@ -41,12 +42,12 @@ def train(algorithm, optimizer, x=X, y=Y, shape=(6, 8)):
         run=RunConfig(steps=len(x), compilation_cache=False),
     )
     run = prepare(experiment, MeshConfig().build(jax.devices()[:1]))
-    functions = run.training.functions
+    engine = run.training.engine
     with jax.set_mesh(run.mesh):
-        state = functions.init()
+        state = programs_of(engine).init()
         for step, (inputs, targets) in enumerate(zip(x, y, strict=True)):
             batch = {"inputs": inputs.reshape(shape), "targets": targets.reshape(shape)}
-            state, _ = functions.step(state, batch | functions.extra_inputs(step))
+            state, _ = programs_of(engine).step(state, batch | engine.extra_inputs(step))
     return jax.device_get(jax.tree.leaves(state.parameters))
 
 

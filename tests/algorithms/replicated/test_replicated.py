@@ -21,9 +21,11 @@ from research.algorithms import (
 from research.communication import Mean
 from research.data import shapes_only
 from research.errors import UserError
+from research.learner.stack import stack_copies
 from research.models import MLPConfig, Specification
 from research.optimizers import SGD, AdamW, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of, with_parameters
 
 MODEL = MLPConfig(widths=(8,), activation="tanh")
 DATA = shapes_only(Specification(shape=(6,), outputs=3), "examples", 64)
@@ -62,11 +64,11 @@ def train(
     """Returns the metrics of every step, the last state in NumPy, and the training."""
     setup = setup_on(mesh, optimizer)
     training = algorithm.resolve(setup).build(setup)
-    functions, metrics = training.functions, []
+    engine, metrics = training.engine, []
     with jax.set_mesh(setup.mesh):
-        state = functions.init()
+        state = programs_of(engine).init()
         for rows in data or batches(6):
-            state, values = functions.step(state, training.batch_layout.place(rows))
+            state, values = programs_of(engine).step(state, training.batch_layout.place(rows))
             metrics.append({name: float(value) for name, value in values.items()})
     return metrics, jax.device_get(state), training
 
@@ -143,9 +145,9 @@ def test_evaluation_uses_the_mean_of_the_replicas() -> None:
     _, state, training = train(LocalSGD(period=4), FOUR_DEVICES)
     rows = batches(1)[0] | {"weights": np.array([1, 1, 1, 1, 1, 1, 0, 0], np.float32)}
     with jax.set_mesh(training.setup.mesh):
-        totals = training.functions.evaluate(state, training.batch_layout.place(rows))
+        totals = training.programs.evaluate(state, training.batch_layout.place(rows))
     setup = setup_on(ONE_DEVICE)
-    one: Any = Synchronous().build(setup).functions
+    one: Any = Synchronous().build(setup).programs
     with jax.set_mesh(setup.mesh):
         mean = jax.tree.map(lambda leaf: leaf.mean(0), state.parameters)
         expected = one.evaluate(one.init()._replace(parameters=mean), rows)
@@ -155,14 +157,14 @@ def test_evaluation_uses_the_mean_of_the_replicas() -> None:
 
 def test_an_outer_optimizer_starts_from_given_parameters() -> None:
     setup = setup_on(FOUR_DEVICES)
-    functions: Any = DiLoCo().resolve(setup).build(setup).functions
+    engine: Any = DiLoCo().resolve(setup).build(setup).engine
     with jax.set_mesh(setup.mesh):
-        state = functions.init()
+        state = programs_of(engine).init()
         one = jax.tree.map(lambda leaf: np.full(leaf.shape[1:], 3.0), state.parameters)
         parameters = jax.device_put(
-            functions.to_pipeline_layout(one), functions.shardings.replicas.parameters
+            stack_copies(one, engine.copies), engine.shardings.replicas.parameters
         )
-        state = functions.with_parameters(state, parameters)
+        state = with_parameters(engine, parameters)
     for tree in (state.parameters, state.replicas.exchange.start):
         for leaf in jax.tree.leaves(tree):
             np.testing.assert_array_equal(leaf, np.full(leaf.shape, 3.0))
@@ -245,7 +247,7 @@ def test_other_replicas_average_without_the_dropped_one() -> None:
     keep = np.array([0, 1, 4, 5, 6, 7])
     kept_rows = {name: leaf[keep] for name, leaf in data[0].items()}
     setup = setup_on(ONE_DEVICE)
-    one: Any = Synchronous().build(setup).functions
+    one: Any = Synchronous().build(setup).programs
     with jax.set_mesh(setup.mesh):
         expected, _ = one.step(one.init(), kept_rows)
     for leaf, other in zip(

@@ -90,7 +90,7 @@ def test_a_backdoor_succeeds_without_a_loss_of_accuracy() -> None:
     )
     training = run.training
     with jax.set_mesh(run.mesh):
-        state, step = training.functions.init(), training.compile()
+        state, step = training.programs.init(), training.compile()
         feed = training.feed(0)
         for _ in range(8):
             state, metrics = step(state, next(feed))

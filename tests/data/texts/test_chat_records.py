@@ -351,7 +351,7 @@ def test_lora_finds_the_output_layer_of_a_converted_model(home):
     base.save_pretrained(home / "model")
     data = chats(home, numbered(), context=32)
     setup = research.prepare(Experiment(HuggingFace(str(home / "model")), data, adapter=LoRA()))
-    trained = setup.training.functions.single.abstract_state.parameters["network"]
+    trained = setup.training.engine.single.abstract_state.parameters["network"]
     assert [name for name in trained if name != "gpt_neox"] in (["embed_out"], ["lm_head"])
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from research.algorithms import Setup
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
-from research.algorithms.asynchronous.engine.functions import ServerFunctions
+from research.algorithms.asynchronous.engine.server import ServerEngine
 from research.data import shapes_only
 from research.deployment.actors.server import (
     Lease,
@@ -24,6 +24,7 @@ from research.models import MLPConfig, Specification
 from research.optimizers import SGD
 from research.parallel.spmd.layout import batch_sharding, place_batch
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of
 
 TABLE = Specification(shape=(6,), outputs=3)
 STEPS = 24
@@ -71,22 +72,22 @@ class Bench:
             for _ in range(STEPS)
         ]
         self.batches = [place_batch(rows, sharding, 4) for rows in self.rows]
-        self._functions: dict[ParameterServerAlgorithm, ServerFunctions] = {}
+        self._engine: dict[ParameterServerAlgorithm, ServerEngine] = {}
 
-    def functions(self, algorithm: ParameterServerAlgorithm) -> Any:
-        if algorithm not in self._functions:
+    def engine(self, algorithm: ParameterServerAlgorithm) -> Any:
+        if algorithm not in self._engine:
             model, data = (
                 MLPConfig(widths=(8,), activation="tanh"),
                 shapes_only(TABLE, "examples", 64),
             )
             setup = Setup(model, data, OPTIMIZER, self.mesh, STEPS, batch_size=4)
-            functions = algorithm.functions(setup)
-            assert isinstance(functions, ServerFunctions)
-            self._functions[algorithm] = functions
-        return self._functions[algorithm]
+            engine = algorithm.engine(setup)
+            assert isinstance(engine, ServerEngine)
+            self._engine[algorithm] = engine
+        return self._engine[algorithm]
 
     def worker(self, algorithm: ParameterServerAlgorithm) -> Worker:
-        return Worker(self.functions(algorithm), lambda step: self.batches[step])
+        return Worker(self.engine(algorithm), lambda step: self.batches[step])
 
     def server(
         self,
@@ -95,14 +96,14 @@ class Bench:
         state: Any = None,
         **settings: Any,
     ) -> ParameterServer:
-        functions = self.functions(algorithm)
+        engine = self.engine(algorithm)
         return ParameterServer(
-            ServerModel(functions, state or functions.init()),
-            queue or SequentialStepQueue(STEPS, functions.timeline.period),
+            ServerModel(engine, state or programs_of(engine).init()),
+            queue or SequentialStepQueue(STEPS, engine.timeline.period),
             STEPS,
-            functions.timeline.workers,
-            functions.timeline.policy,
-            maximum_staleness=functions.timeline.maximum_staleness,
+            engine.timeline.workers,
+            engine.timeline.policy,
+            maximum_staleness=engine.timeline.maximum_staleness,
             **settings,
         )
 

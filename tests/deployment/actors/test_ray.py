@@ -22,6 +22,7 @@ from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.evaluate import evaluate
 from research.runs.train import resume
+from tests.engines import programs_of
 
 pytest.importorskip("ray", reason="Ray is not installed: make setup EXTRA=ray")
 
@@ -98,13 +99,13 @@ def assert_checkpoint_matches_pushes(folder: Path) -> None:
     experiment = saved_experiment(RunFolder(folder))
     run = prepare(experiment, MeshConfig(data=1).build(jax.devices()[:1]))  # the workers' mesh
     training, layout = run.training, run.training.batch_layout
-    functions: Any = training.functions
+    engine: Any = training.engine
 
     def batch(step: int) -> Any:
         return layout.place(training.batches.rows(step, layout.local_rows))
 
     with jax.set_mesh(run.mesh):
-        worker, model = Worker(functions, batch), ServerModel(functions, functions.init())
+        worker, model = Worker(engine, batch), ServerModel(engine, programs_of(engine).init())
         history = [model.parameters]
         for line in pushes(folder):
             staleness, steps = line["staleness"], tuple(line["steps"])
@@ -112,7 +113,7 @@ def assert_checkpoint_matches_pushes(folder: Path) -> None:
             model.apply(line["worker"], lease, worker.work(lease), staleness)
             history.append(model.parameters)
         checkpoints = Checkpoints(folder / "checkpoints")
-        step, state = checkpoints.restore(functions.abstract_state)
+        step, state = checkpoints.restore(engine.abstract_state)
         checkpoints.close()
     assert step == len(history) - 1
     pairs = zip(*map(jax.tree.leaves, (state.parameters, history[-1])), strict=True)

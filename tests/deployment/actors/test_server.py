@@ -260,7 +260,7 @@ def test_a_restored_server_continues_with_the_saved_arrays(bench: Any) -> None:
         saved, state = server.to_json(), jax.device_get(server.model.state(11))
         run_until(server, 24)
         queue = SequentialStepQueue(24, 1, **saved["queue"])
-        restored = jax.device_put(state, bench.functions(algorithm).shardings)
+        restored = jax.device_put(state, bench.engine(algorithm).shardings)
         new_server = bench.server(algorithm, queue, restored, epoch=2)
         new_server.restore(saved)
         run_until(new_server, 24)

@@ -18,6 +18,7 @@ from research.algorithms import (
     StalenessAwareSGD,
 )
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
+from tests.engines import programs_of
 
 pytestmark = pytest.mark.usefixtures("optimized")
 
@@ -42,22 +43,22 @@ def flat(tree: Any) -> np.ndarray:
     return np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(jax.device_get(tree))])
 
 
-def simulated(bench: Any, functions: Any) -> tuple[list[np.ndarray], dict[str, Any]]:
+def simulated(bench: Any, engine: Any) -> tuple[list[np.ndarray], dict[str, Any]]:
     """Returns the server's parameters after every step of virtual time, and the last metrics."""
     history = []
     with jax.set_mesh(bench.mesh):
-        state = functions.init()
+        state = programs_of(engine).init()
         for step, batch in enumerate(bench.batches):
-            state, _ = functions.step(state, batch | functions.extra_inputs(step))
+            state, _ = programs_of(engine).step(state, batch | engine.extra_inputs(step))
             history.append(flat(state.parameters))
-    return history, functions.extra_metrics(len(history), state)
+    return history, engine.extra_metrics(len(history), state)
 
 
-def events_of(functions: Any, steps: int) -> list[tuple[int, float, bool]]:
+def events_of(engine: Any, steps: int) -> list[tuple[int, float, bool]]:
     """Returns worker and time (seconds) of every gradient, and whether a push follows it."""
-    if hasattr(functions, "timeline"):
-        return [(e.worker, e.seconds, e.accepted) for e in functions.timeline.before(steps)]
-    arrivals = functions.simulation.arrivals.before(steps)
+    if hasattr(engine, "timeline"):
+        return [(e.worker, e.seconds, e.accepted) for e in engine.timeline.before(steps)]
+    arrivals = engine.arrivals.before(steps)
     workers, seconds = arrivals.worker.tolist(), arrivals.seconds.tolist()
     return [(w, s, True) for w, s in zip(workers, seconds, strict=True)]
 
@@ -68,18 +69,16 @@ def test_real_pushes_equal_the_simulation_bit_for_bit(
     name: str, bench: Any, known_queue: Any
 ) -> None:
     algorithm = ALGORITHMS[name]
-    functions = bench.functions(algorithm)
-    expected, metrics = simulated(bench, functions)
-    events = events_of(functions, len(expected))
+    engine = bench.engine(algorithm)
+    expected, metrics = simulated(bench, engine)
+    events = events_of(engine, len(expected))
     queue = known_queue(
-        [worker for worker, *_ in events], functions.timeline.period, functions.timeline.workers
+        [worker for worker, *_ in events], engine.timeline.period, engine.timeline.workers
     )
-    workers = [bench.worker(algorithm) for _ in range(functions.timeline.workers)]
+    workers = [bench.worker(algorithm) for _ in range(engine.timeline.workers)]
     with jax.set_mesh(bench.mesh):
-        server = bench.server(
-            algorithm, queue, bytes_per_update=functions.simulation.bytes_per_update
-        )
-        for worker in range(functions.timeline.workers):
+        server = bench.server(algorithm, queue, bytes_per_update=engine.bytes_per_update)
+        for worker in range(engine.timeline.workers):
             server.pull(worker, 0.0)
         for step, (worker, now, pushes) in enumerate(events):
             server.tick(now)

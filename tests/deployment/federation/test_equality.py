@@ -17,7 +17,7 @@ import research
 from research.aggregation import Clip, SecureSum
 from research.algorithms import FedAvg, FedAvgDPSGD, SecureDPSGD
 from research.algorithms.federated.engine.base import ClientPrivacy
-from research.algorithms.federated.engine.functions import FederatedTraining
+from research.algorithms.federated.engine.training import FederatedTraining
 from research.data import Natural, read_rows
 from research.data.federated.one_site import read_site
 from research.data.splits import draw_splits
@@ -112,7 +112,7 @@ def run(
 ) -> tuple[Any, list[Any], dict[str, float]]:
     """Returns the state after some rounds, the metrics of each, and those of an evaluation."""
     with jax.set_mesh(mesh):
-        state, step, records = training.functions.init(), training.compile(), []
+        state, step, records = training.programs.init(), training.compile(), []
         feed = training.feed(0)
         for _ in range(rounds):
             state, metrics = step(state, next(feed))

@@ -46,9 +46,9 @@ def simulated(experiment):
 
 def question_of(training, mesh, step=0):
     with jax.set_mesh(mesh):
-        state = training.functions.init()._replace(step=np.int32(step))
+        state = training.programs.init()._replace(step=np.int32(step))
     metadata = {"round": step, "largest": 64, "state": -1, "oldest": -1}
-    return SiteMessage("train", metadata, to_arrays(sent_to_sites(training.functions, state)))
+    return SiteMessage("train", metadata, to_arrays(sent_to_sites(training.engine, state)))
 
 
 def update_in(content):
@@ -65,7 +65,7 @@ def test_a_round_is_a_step_on_the_clipped_gradients_of_all_examples(kind, tables
     algorithm = kind(**ALL, **steps, sampling_probability=1, noise_multiplier=1e-3, clip_norm=clip)
     setup = simulated(private(tables, algorithm))
     with jax.set_mesh(setup.mesh):
-        before = jax.device_get(setup.training.functions.init().parameters["output"])
+        before = jax.device_get(setup.training.programs.init().parameters["output"])
     after = run(setup.training, setup.mesh, 1)[0].parameters["output"]
     rows = read_rows(setup.data.train, np.arange(len(setup.data.train)))
     inputs = np.c_[rows["inputs"], np.ones(len(rows["inputs"]))]
@@ -87,11 +87,11 @@ def test_examples_are_drawn_with_their_probability_and_every_step_is_counted(tab
     setup = simulated(private(tables, algorithm))
     training = setup.training
     with jax.set_mesh(setup.mesh):
-        state, batch = training.functions.init(), next(training.feed(0))
+        state, batch = training.programs.init(), next(training.feed(0))
         secrets, names = batch.pop("privacy_key"), ("inputs", "targets")
         info = {name: leaf for name, leaf in batch.items() if name not in names}
-        clients = jax.jit(training.functions.run_clients)
-        keys = [training.functions.extra_inputs(step)["privacy_key"] for step in range(200)]
+        clients = jax.jit(training.engine.run_clients)
+        keys = [training.engine.extra_inputs(step)["privacy_key"] for step in range(200)]
         examples = {name: batch[name] for name in names}
         counts = [
             clients(state, info, key, examples)[0].sums.metrics.totals.targets for key in keys

@@ -173,7 +173,7 @@ def test_a_site_on_two_devices_has_the_update_of_its_simulated_client(name, text
     training = setup.training
     with jax.set_mesh(setup.mesh):
         state = new_state(setup)
-        before = jax.tree.map(np.array, to_arrays(sent_to_sites(training.functions, state)))
+        before = jax.tree.map(np.array, to_arrays(sent_to_sites(training.engine, state)))
         after = to_arrays(training.compile()(state, next(training.feed(0)))[0].parameters)
 
     folder = federation_of(texts, tmp_path / "f", experiment).folder("east")
@@ -191,7 +191,7 @@ def test_a_site_on_two_devices_has_the_update_of_its_simulated_client(name, text
 
 @pytest.mark.exhaustive
 def test_a_later_experiment_continues_the_adapter(prepared, site, texts):
-    shapes = rehearse(prepared.folder("server").experiment(), SITES).functions.single.shards
+    shapes = rehearse(prepared.folder("server").experiment(), SITES).engine.single.shards
     model = to_arrays(jax.tree.map(lambda like: np.ones(like.shape, like.dtype), (shapes,)))
     save_file(model | {"2": np.array(2)}, prepared.places["server"] / "model.safetensors")
     later = submit(texts.experiment, prepared.path, "more", parent="first")
@@ -323,8 +323,8 @@ def of_documents(texts, tmp_path_factory):
 
 def test_a_site_without_a_test_split_says_so_and_counts_no_overlap(of_documents, texts):
     _, federation = of_documents
-    functions = rehearse(federation.folder("server").experiment(), SITES).functions
-    shapes = sent_to_sites(functions, functions.abstract_state)
+    engine = rehearse(federation.folder("server").experiment(), SITES).engine
+    shapes = sent_to_sites(engine, engine.abstract_state)
     arrays = to_arrays(jax.tree.map(lambda like: np.zeros(like.shape, like.dtype), shapes))
     site = Site(federation.folder("east"), texts.files[0], mesh=MeshConfig(data=1))
     metadata = {"split": "test", "limit": 0, "largest": 1, "state": NEVER}

@@ -17,6 +17,7 @@ from research.errors import UserError
 from research.runs.preparation.prepare import prepare
 from tests.deployment.federation.running import NAMES
 from tests.deployment.federation.test_equality import ROUNDS, deploy, run
+from tests.engines import programs_of
 
 
 class Normalized(nnx.Module):
@@ -58,9 +59,9 @@ def test_each_client_has_the_statistics_of_a_plain_loop_and_sends_none(tables, t
     simulated = prepare(
         experiment := experiment_of(tables), experiment.mesh.build(jax.devices()[:1])
     )
-    functions, data = simulated.training.functions, simulated.data
+    engine, data = simulated.training.engine, simulated.data
     with jax.set_mesh(simulated.mesh):
-        start = jax.device_get(functions.init())
+        start = jax.device_get(programs_of(engine).init())
     state, _, _ = run(simulated.training, simulated.mesh)
 
     batches = [

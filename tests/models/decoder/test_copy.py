@@ -73,7 +73,7 @@ def test_chunks_keep_a_change_of_the_head(copied):
     plain = 'return constrain(logits, "batch"'
     case = copied(TEXT, {plain: 'return constrain(5 * jnp.tanh(9 * logits), "batch"'})
     whole, chunks = Run(case), Run(case.with_model(max_logits=FEW_LOGITS))
-    [note] = chunks.functions.single.notes
+    [note] = chunks.engine.single.notes
     assert "chunks of tokens" in note.text
     totals = []
     for run in (whole, chunks):
@@ -84,7 +84,7 @@ def test_chunks_keep_a_change_of_the_head(copied):
 
 def test_plain_attention_in_a_copy_gets_a_kernel(copied):
     def notes(case: Case) -> list[str]:
-        learner = Run(case).functions.single
+        learner = Run(case).engine.single
         return [note.text for note in notes_of(learner, learner.loss, rows=1)]
 
     long = TEXT.with_data(context=1100, batch=1)

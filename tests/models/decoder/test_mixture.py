@@ -11,12 +11,13 @@ import optax
 import pytest
 from flax import nnx
 
-from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.learner import Learner, TrainState
 from research.models import Specification, TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.parallel.spmd.layout import batch_sharding, place_batch
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of
 
 BATCH, LENGTH, WIDTH, EXPERTS = 8, 16, 32, 8
 SPECIFICATION = Specification((LENGTH,), 50)
@@ -192,26 +193,26 @@ def tokens(seed: int = 0, length: int = LENGTH) -> np.ndarray:
     return np.random.default_rng(seed).integers(0, 50, (BATCH, length)).astype(np.int32)
 
 
-def model_functions(
+def model_engine(
     config: TransformerConfig, mesh: MeshConfig, rate: float = 1e-2
-) -> SynchronousFunctions:
+) -> SynchronousEngine:
     size = int(np.prod([mesh.data, mesh.fsdp, mesh.expert, mesh.tensor]))
     built = mesh.build(jax.devices("cpu")[:size])
     optimizer, schedule = optax.adam(rate), optax.constant_schedule(rate)
     learner = Learner(config, SPECIFICATION, optimizer, schedule, built)
-    return SynchronousFunctions(learner)
+    return SynchronousEngine(learner)
 
 
-def steps(functions: SynchronousFunctions, count: int) -> tuple[TrainState, list[dict[str, float]]]:
+def steps(engine: SynchronousEngine, count: int) -> tuple[TrainState, list[dict[str, float]]]:
     """Returns the initial state, and the metrics of `count` steps on one batch."""
     rows = tokens(length=LENGTH + 1)
-    with jax.set_mesh(functions.mesh):
-        initial = jax.device_get(functions.init())
-        state = jax.device_put(initial, functions.shardings)
-        sharding, history = batch_sharding(functions.mesh, BATCH), []
+    with jax.set_mesh(engine.mesh):
+        initial = jax.device_get(programs_of(engine).init())
+        state = jax.device_put(initial, engine.shardings)
+        sharding, history = batch_sharding(engine.mesh, BATCH), []
         batch = place_batch({"inputs": rows[:, :-1], "targets": rows[:, 1:]}, sharding, BATCH)
         for _ in range(count):
-            state, metrics = functions.step(state, batch)
+            state, metrics = programs_of(engine).step(state, batch)
             history.append({name: float(value) for name, value in metrics.items()})
     return initial, history
 
@@ -246,11 +247,11 @@ def test_a_step_reports_the_router_and_learns_its_losses(
     factor: float | None, mesh: MeshConfig
 ) -> None:
     config = replace(CONFIG, capacity_factor=factor)
-    functions = model_functions(config, mesh)
-    initial, (reported,) = steps(functions, 1)
+    engine = model_engine(config, mesh)
+    initial, (reported,) = steps(engine, 1)
 
     def objective(parameters: Any) -> Any:
-        model = functions.single.structure.merge(parameters, initial.buffers)
+        model = engine.single.structure.merge(parameters, initial.buffers)
         return by_definition(config, model, tokens(length=LENGTH + 1))
 
     gradients, metrics = jax.jit(jax.grad(objective, has_aux=True))(initial.parameters)
@@ -269,6 +270,6 @@ def test_a_step_reports_the_router_and_learns_its_losses(
 def test_training_reduces_the_loss(k: int, factor: float | None) -> None:
     """The model memorizes a batch, from a loss of ln 50 = 3.9 nats, and balances the experts."""
     config = replace(CONFIG, experts_per_token=k, capacity_factor=factor, initial_deviation=0.1)
-    _, metrics = steps(model_functions(config, MeshConfig(data=2, expert=4)), 30)
+    _, metrics = steps(model_engine(config, MeshConfig(data=2, expert=4)), 30)
     assert metrics[0]["loss"] > 3.5 and metrics[-1]["loss"] < 1.0
     assert metrics[-1]["expert_load_max"] < EXPERTS / 2

@@ -13,12 +13,13 @@ import jax.numpy as jnp
 import optax
 import pytest
 
-from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.learner import Learner
 from research.models import Specification, TransformerConfig
 from research.models.experts.routing import capacity_of
 from research.parallel.spmd.layout import batch_sharding
 from research.parallel.spmd.mesh import MeshConfig
+from tests.engines import programs_of
 
 # All sizes differ, so that a shape identifies an array.
 BATCH, LENGTH, WIDTH, HIDDEN, EXPERTS, K = 16, 24, 32, 40, 8, 2
@@ -33,22 +34,22 @@ CONFIG = TransformerConfig(
 )
 
 
-def model_functions(config: TransformerConfig, mesh: MeshConfig) -> SynchronousFunctions:
+def model_engine(config: TransformerConfig, mesh: MeshConfig) -> SynchronousEngine:
     rate = optax.constant_schedule(0.1)
     specification = Specification((LENGTH,), 50)
     learner = Learner(config, specification, optax.adam(rate), rate, mesh.build(jax.devices("cpu")))
-    return SynchronousFunctions(learner)
+    return SynchronousEngine(learner)
 
 
 @cache
 def step(config: TransformerConfig, mesh: MeshConfig) -> str:
     """Returns the compiled program of a training step, without optimized machine code."""
-    functions = model_functions(config, mesh)
-    rows = batch_sharding(functions.mesh, BATCH)
+    engine = model_engine(config, mesh)
+    rows = batch_sharding(engine.mesh, BATCH)
     tokens = jax.ShapeDtypeStruct((BATCH, LENGTH), jnp.int32, sharding=rows)
-    with jax.set_mesh(functions.mesh):
-        lowered = functions.step.lower(
-            functions.abstract_state, {"inputs": tokens, "targets": tokens}
+    with jax.set_mesh(engine.mesh):
+        lowered = programs_of(engine).step.lower(
+            engine.abstract_state, {"inputs": tokens, "targets": tokens}
         )
     return lowered.compile({"xla_backend_optimization_level": 0}).as_text() or ""
 
@@ -141,9 +142,9 @@ def test_fsdp_gathers_the_weights_of_an_expert_only_on_its_devices(
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("parts", [1, 2, 4, 8])
 def test_the_memory_of_expert_weights_decreases_with_the_axis(parts: int) -> None:
-    functions = model_functions(CONFIG, MeshConfig(expert=parts))
-    with jax.set_mesh(functions.mesh):
-        state = functions.init()
+    engine = model_engine(CONFIG, MeshConfig(expert=parts))
+    with jax.set_mesh(engine.mesh):
+        state = programs_of(engine).init()
     for parameters in (state.parameters, state.optimizer[0].mu, state.optimizer[0].nu):
         mlp = parameters["blocks"]["mlp"]
         assert mlp["up"].addressable_shards[0].data.shape == (3, EXPERTS // parts, WIDTH, HIDDEN)

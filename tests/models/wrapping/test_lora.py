@@ -115,17 +115,17 @@ def test_an_algorithm_stores_and_trains_only_adapters(name: str) -> None:
     algorithm, mesh, case = ALGORITHMS[name]
     case = replace(case, model=AdaptedModel(case.model, LoRA(rank=1)))
     run = Run(case, mesh, algorithm)
-    stored = jax.tree_util.tree_leaves_with_path(run.functions.abstract_state)
+    stored = jax.tree_util.tree_leaves_with_path(run.engine.abstract_state)
     names = " ".join(jax.tree_util.keystr(path) for path, _ in stored)
     assert "lora_up" in names and "kernel" not in names and "embedding" not in names
 
-    before = jax.device_get(run.functions.single.frozen.values)
+    before = jax.device_get(run.engine.single.frozen.values)
     losses = [step.loss for step in run.trace(run.init(), 8)]
     assert min(losses[4:]) < losses[0]
-    after = run.functions.single.frozen.values
+    after = run.engine.single.frozen.values
     jax.tree.map(np.testing.assert_array_equal, before, after)
     with jax.set_mesh(run.mesh):
-        exported = run.functions.parameters(run.state)
+        exported = run.engine.parameters(run.state)
     assert jax.tree.structure(exported) == jax.tree.structure(before)
 
 

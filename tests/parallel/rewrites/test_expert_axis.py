@@ -166,7 +166,7 @@ def test_a_run_derives_rules_and_equals_plain_flax(form, mesh):
     compute, batch = research.ComputeConfig(remat="full"), token_batch()
     setup = setup_of(Built(partial(Network, form)), {"expert": 2} | mesh, compute=compute)
     assert "blocks.*.w.up=expert,None,tensor" in shlex.split(setup.derived)
-    learner = setup.training.functions.single
+    learner = setup.training.engine.single
     assert "expert" not in specs(learner)["blocks.w.router"]
     result, plain = step_of(learner, batch), Network(form, nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))

@@ -98,7 +98,7 @@ def run(tmp_path: Path, saved: Saved) -> Run:
                 evaluate=lambda state, split, limit: {"loss": float(state)},
                 extra_metrics=extra_metrics,
                 data=SimpleNamespace(has_held_out=True),
-                functions=SimpleNamespace(
+                engine=SimpleNamespace(
                     metrics_before=lambda step, state: {},
                     step_warning=lambda values: None,
                     undefined_metrics=lambda values: [],

@@ -66,7 +66,7 @@ def test_a_student_learns_the_mean_prediction_of_an_ensemble(tmp_path: Path) -> 
 
     training = student.training
     with jax.set_mesh(student.mesh):
-        state = training.functions.init()
+        state = training.programs.init()
         bias, kernel = (np.asarray(leaf) for leaf in jax.tree.leaves(state.parameters))
         batch = training.batches.rows(0, np.arange(32))
         _, metrics = training.compile()(state, training.batch_layout.place(batch))
@@ -79,7 +79,7 @@ def test_a_student_learns_the_mean_prediction_of_an_ensemble(tmp_path: Path) -> 
     assert float(metrics["gradient_norm"]) == pytest.approx(norm, rel=1e-4)
     # The student is evaluated on true labels.
     with jax.set_mesh(student.mesh):
-        assert training.evaluate(training.functions.init(), "validation")["loss"] > 0
+        assert training.evaluate(training.programs.init(), "validation")["loss"] > 0
     # An ensemble can be a student, too.
     several = prepare(
         experiment(tmp_path / "several", algorithm=ensemble, distillation=distillation)

@@ -72,7 +72,7 @@ def started(place, experiment=EXPERIMENT, **settings):
     experiment = with_fixed_start(experiment.replace(initialize_from=place, **settings))
     setup = research.prepare(experiment)
     with jax.set_mesh(setup.mesh):
-        return arrays_of(setup.training.functions.modules(new_state(setup))[0])
+        return arrays_of(setup.training.engine.modules(new_state(setup))[0])
 
 
 @pytest.mark.exhaustive

@@ -138,7 +138,7 @@ def test_the_recipes_have_the_sizes_of_their_sources(benchmark):
         data, mesh = recipe.data, recipe.mesh.build(jax.devices()[:1])
         assert (recipe.run.steps, data.batch * data.context) == (steps, 524_288)
         assert (data.shards_for(steps), data.validation_tokens) == (shards, 20 * 524_288)
-        state = benchmark.RunSetup(recipe, mesh, data.shapes()).training.functions.abstract_state
+        state = benchmark.RunSetup(recipe, mesh, data.shapes()).training.engine.abstract_state
         assert sum(leaf.size for leaf in jax.tree.leaves(state.parameters)) == parameters
 
 

@@ -1,1 +1,1 @@
-"""The machinery of asynchronous algorithms: base classes, server rules and their simulation."""
+"""The machinery of asynchronous algorithms: base classes, server rules and two kinds of workers."""

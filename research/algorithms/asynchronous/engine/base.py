@@ -8,19 +8,15 @@
 An algorithm is a subclass of the first, or of one of the last two.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from functools import partial
 
 import optax
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.asynchronous.engine.functions import GradientFunctions, LocalStepFunctions
+from research.algorithms.asynchronous.engine.gradient_workers import GradientWorkers
+from research.algorithms.asynchronous.engine.local_step_workers import LocalStepWorkers
 from research.algorithms.asynchronous.engine.parameter_server import GradientRule, UpdateRule
-from research.algorithms.asynchronous.engine.simulation import (
-    GradientWorkers,
-    LocalStepWorkers,
-    Simulation,
-)
 from research.algorithms.asynchronous.engine.step import ServerStep
 from research.algorithms.asynchronous.engine.virtual_time import (
     Arrivals,
@@ -29,11 +25,11 @@ from research.algorithms.asynchronous.engine.virtual_time import (
     LocalStepTimeline,
     MergePolicy,
 )
-from research.algorithms.functions import Functions
-from research.algorithms.sent_part import SentPart
+from research.algorithms.engine import Engine
+from research.algorithms.local_update import LocalUpdate
+from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training, on_shared_batches
-from research.base import Tree
 from research.base.configuration import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -62,13 +58,13 @@ class AsynchronousAlgorithm(Algorithm):
     latency: NonNegativeFloat = 0.0
     """Latency between worker and server in each direction (virtual seconds)."""
 
-    def functions(self, setup: Setup) -> Functions:
-        """Returns the compiled functions of the algorithm."""
+    def engine(self, setup: Setup) -> Engine:
+        """Returns the engine of a run."""
         raise NotImplementedError
 
     def build(self, setup: Setup) -> Training:
         check_divides(self.workers, setup.mesh, "workers", "--algorithm.workers")
-        return on_shared_batches(setup, self.functions(setup))
+        return on_shared_batches(setup, self.engine(setup))
 
     def num_models(self) -> int | None:
         return self.workers
@@ -84,8 +80,8 @@ class AsynchronousAlgorithm(Algorithm):
 class ParameterServerAlgorithm(AsynchronousAlgorithm):
     """Base class of algorithms whose workers communicate with a server one by one.
 
-    Their functions are `ServerFunctions`, so that `research launch --engine ray` can run the
-    workers as processes.
+    Their engine is a `ServerEngine`, so that `research launch --engine ray` can run the workers as
+    processes.
     """
 
     allows_turns = False
@@ -97,13 +93,6 @@ class ParameterServerAlgorithm(AsynchronousAlgorithm):
     def workers_in_turn(self) -> int:
         return self.workers
 
-    def simulation(self, size: int, seed: int = 0) -> Simulation:
-        """Returns the workers in virtual time, for a model of which they send `size` bytes."""
-        raise NotImplementedError
-
-    def around(self, step: Jit) -> Callable[..., Tree]:
-        return ServerStep(step, self, self.simulation)
-
 
 @dataclass(frozen=True)
 class GradientAlgorithm(ParameterServerAlgorithm):
@@ -113,17 +102,21 @@ class GradientAlgorithm(ParameterServerAlgorithm):
         """Returns how the server applies a gradient."""
         raise NotImplementedError
 
-    def simulation(self, size: int, seed: int = 0) -> GradientWorkers:
+    def _workers[Single: LocalUpdate](
+        self, single: Single, sent: SentPart, seed: int, may_skip: bool
+    ) -> GradientWorkers[Single]:
         rule = self.rule()
-        sent = rule.bytes_sent(size)
-        round_trip = self.round_trip_seconds(sent)
+        round_trip = self.round_trip_seconds(rule.bytes_sent(sent.size(single.shards)))
         arrivals = Arrivals(self.durations, self.workers, seed, round_trip, self.maximum_staleness)
-        return GradientWorkers(rule, arrivals, sent)
+        return GradientWorkers(single, sent, rule, arrivals, may_skip)
 
-    def functions(self, setup: Setup) -> GradientFunctions:
+    def engine(self, setup: Setup) -> GradientWorkers:
         single = setup.learner()
-        simulation = self.simulation(SentPart.of(single).size(single.shards), setup.seed)
-        return GradientFunctions(single, replace(simulation, skips=single.skips))
+        return self._workers(single, SentPart.of(single), setup.seed, may_skip=single.skips)
+
+    def around(self, step: Jit) -> ServerStep:
+        workers = partial(self._workers, sent=EVERYTHING, seed=0, may_skip=True)
+        return ServerStep(step, self, workers, self.rule())
 
 
 @dataclass(frozen=True)
@@ -141,21 +134,26 @@ class LocalStepAlgorithm(ParameterServerAlgorithm):
         """Returns when updates change the server's parameters."""
         raise NotImplementedError
 
-    def simulation(self, size: int, seed: int = 0) -> LocalStepWorkers:
+    def _workers[Single: LocalUpdate](
+        self, single: Single, sent: SentPart, seed: int, rate: optax.Schedule | None
+    ) -> LocalStepWorkers[Single]:
         timeline = LocalStepTimeline(
             self.durations,
             self.workers,
             seed,
             self.period,
             self.merge_policy(),
-            self.round_trip_seconds(2 * size),
+            self.round_trip_seconds(2 * sent.size(single.shards)),
             self.maximum_staleness,
         )
-        return LocalStepWorkers(self.rule(), timeline, 2 * size)
+        return LocalStepWorkers(single, sent, self.rule(), timeline, rate)
 
-    def functions(self, setup: Setup) -> LocalStepFunctions:
+    def engine(self, setup: Setup) -> LocalStepWorkers:
         # The learning rate depends on the step of the run, but a worker only counts its own steps.
         rate = with_learning_rate(setup.optimizer).learning_rate_schedule(setup.steps)
         single = setup.learner(rate=optax.constant_schedule(1.0))
-        simulation = self.simulation(SentPart.of(single).size(single.shards), setup.seed)
-        return LocalStepFunctions(single, simulation, rate)
+        return self._workers(single, SentPart.of(single), setup.seed, rate)
+
+    def around(self, step: Jit) -> ServerStep:
+        workers = partial(self._workers, sent=EVERYTHING, seed=0, rate=None)
+        return ServerStep(step, self, workers, gradient_rule=None)

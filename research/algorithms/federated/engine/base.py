@@ -27,8 +27,7 @@ from research.aggregation.stages import Senders, StageFunctions, check_chain
 from research.algorithms.algorithm import Algorithm, PrivacyNeeds
 from research.algorithms.federated.engine.aggregation import build_chain
 from research.algorithms.federated.engine.client_privacy import ClientPrivacy, PrivateRounds
-from research.algorithms.federated.engine.client_storage import HostStorageFunctions, fits_on_device
-from research.algorithms.federated.engine.functions import FederatedFunctions, FederatedTraining
+from research.algorithms.federated.engine.client_storage import HostStorageRound, fits_on_device
 from research.algorithms.federated.engine.method import (
     Client,
     ClientUpdate,
@@ -36,7 +35,9 @@ from research.algorithms.federated.engine.method import (
     nearest_to_ten,
     zeros_like,
 )
+from research.algorithms.federated.engine.run_round import RoundOfRun
 from research.algorithms.federated.engine.step import FederatedStep
+from research.algorithms.federated.engine.training import FederatedTraining
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
@@ -64,9 +65,9 @@ from research.privacy.release import expected_mean
 class FederatedAlgorithm(FederatedMethod):
     """Base of algorithms that train on the data of clients. A step of the run is a round."""
 
-    def functions(self, setup: Setup) -> FederatedFunctions:
-        """Returns the compiled functions of a run."""
-        return FederatedFunctions(self, setup)
+    def engine(self, setup: Setup) -> RoundOfRun:
+        """Returns the engine of a run."""
+        return RoundOfRun(self, setup)
 
     # The interface of all algorithms --------------------------------------------------------------
 
@@ -110,7 +111,7 @@ class FederatedAlgorithm(FederatedMethod):
         check_cohort(self.clients_per_round, setup.data.num_clients)
         if (count := self.num_models()) is not None:
             check_divides(count, setup.mesh, "clients a round", "--algorithm.clients-per-round")
-        return FederatedTraining(self, setup, self.functions(setup))
+        return FederatedTraining(self, setup, self.engine(setup))
 
     def around(self, step: Jit) -> FederatedStep:
         return FederatedStep(step, self)
@@ -198,19 +199,19 @@ class ClientStorageSettings(FederatedAlgorithm):
     """Memory for the states of the clients: device (split over --mesh.replica), host, or auto (host
     if they take more than a quarter of a device's free memory)."""
 
-    def functions(self, setup: Setup) -> FederatedFunctions:
+    def engine(self, setup: Setup) -> RoundOfRun:
         storage = self.client_storage
         if storage != "host":
-            functions = super().functions(setup)
-            if storage == "device" or fits_on_device(functions.abstract_state):
-                return functions
+            engine = super().engine(setup)
+            if storage == "device" or fits_on_device(engine.abstract_state):
+                return engine
         if count() > 1:
             raise UserError(
                 f"--algorithm.client-storage {storage} uses the memory of one process, and there "
                 f"are {count()}: use --algorithm.client-storage device, which splits it over "
                 "--mesh.replica"
             )
-        return HostStorageFunctions(self, setup)
+        return HostStorageRound(self, setup)
 
 
 @dataclass(frozen=True)
@@ -341,14 +342,14 @@ class UpdateOnlySettings(AggregationSettings, PoissonSamplingSettings, ClientSto
     def build(self, setup: Setup) -> Training:
         training = super().build(setup)
         if self.privacy is not None:
-            functions = training.functions
-            assert isinstance(functions, FederatedFunctions)
+            engine = training.engine
+            assert isinstance(engine, RoundOfRun)
             release = self.privacy.release(setup.data.num_clients, self.clients_per_round)
             training.account = Account(
                 self.privacy.budget_for(setup.data.schema),
                 release.event,
-                functions.ledger,
-                functions.with_ledger,
+                engine.ledger,
+                engine.with_ledger,
                 is_simulation=self.privacy.seed is not None,
                 violations=setup.data.privacy_violations(self.privacy.budget.unit),
             )

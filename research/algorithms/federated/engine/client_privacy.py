@@ -185,7 +185,7 @@ class PrivateRounds(FederatedStep):
         self._account = account
         self._keys = keys = StepKeys.of(None, privacy.seed)  # no noise may meet two different sums
         self._drawn = None
-        self._round.cache_clear()  # rounds and programs have the noise of earlier batches
+        self._engine.cache_clear()  # rounds and programs have the noise of earlier batches
         self._programs.cache_clear()
 
         def drawn() -> Iterator[Tree]:

@@ -14,15 +14,16 @@ stores all of them.
 import math
 import mmap
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 import jax
 import numpy as np
+from jax.stages import Wrapped
 
-from research.algorithms.federated.engine.functions import FederatedFunctions
-from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.round import FederatedState
-from research.algorithms.setup import Setup
+from research.algorithms.federated.engine.run_round import RoundOfRun
+from research.algorithms.programs import INIT, STEP
 from research.base import Tree
 from research.hosts.group import processes
 from research.hosts.system.device_memory import fullest_device
@@ -32,28 +33,24 @@ MAX_SHARE_OF_MEMORY = 1 / 4
 """Share of a device's free memory that `auto` uses at most for the states of the clients."""
 
 
-class HostStorageFunctions(FederatedFunctions):
-    """Functions that store the client states of the current round on the devices, and all others on
-    the host."""
+class HostStorageRound(RoundOfRun):
+    """Keeps the client states of the current round on the devices, and all others on the host."""
 
-    client_states_cross_devices = False
+    keeps_state_on_host = True
 
-    def __init__(self, algorithm: FederatedMethod, setup: Setup):
-        super().__init__(algorithm, setup)
-        self._on_devices = self.abstract_state
-        self.abstract_state = self._with_all_clients(self._on_devices, _without_memory)
-        of_round = self._on_devices.clients
-        self.init = HostWrapped(self.init, self._initialize)
-        self.step = HostWrapped(self.step, self._step_and_store, of_round)
-        self.evaluate = HostWrapped(self.evaluate, self._call_without_clients)
-        self.evaluate_each = HostWrapped(self.evaluate_each, self._call_without_clients)
-        self.evaluate_personal = HostWrapped(
-            self.evaluate_personal, self._call_with_clients, of_round
-        )
+    @cached_property
+    def abstract_state(self) -> FederatedState:
+        return self._with_all_clients(self.state_on_devices, _without_memory)
 
-    @property
-    def state_on_devices(self) -> FederatedState:
-        return self._on_devices
+    def called_by_host(self, name: str, program: Wrapped) -> Any:
+        of_round = self.state_on_devices.clients
+        if name == INIT:
+            return HostWrapped(program, self._initialize)
+        if name == STEP:
+            return HostWrapped(program, self._step_and_store, of_round)
+        if name == self.personal_totals.__name__:
+            return HostWrapped(program, self._call_with_clients, of_round)
+        return HostWrapped(program, self._call_without_clients)
 
     # On the devices -------------------------------------------------------------------------------
 
@@ -61,10 +58,10 @@ class HostStorageFunctions(FederatedFunctions):
     def num_client_states(self) -> int:
         return self.population.cohort
 
-    def _load(self, state: FederatedState, info: Batch) -> Tree:
+    def load(self, state: FederatedState, info: Batch) -> Tree:
         return state.clients
 
-    def _store(
+    def store(
         self, state: FederatedState, info: Batch, client_states: Tree, parameters: Tree
     ) -> Tree:
         return client_states

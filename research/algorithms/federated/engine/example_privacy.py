@@ -22,21 +22,20 @@ from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import PrivacyNeeds
 from research.algorithms.federated.engine.base import FederatedAlgorithm
-from research.algorithms.federated.engine.functions import FederatedFunctions, split_client_info
 from research.algorithms.federated.engine.method import Client, LocalBatches
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
-from research.algorithms.functions import zeros_of
+from research.algorithms.federated.engine.run_round import RoundOfRun, split_client_info
 from research.algorithms.private.engine.base import (
     budget_of_units,
     check_separable,
     releases_of,
-    why_failed,
 )
 from research.algorithms.private.engine.clipping import (
     ClippedSum,
     gradient_of_objective,
     per_example,
 )
+from research.algorithms.private.engine.mechanism import why_failed
 from research.algorithms.sensitivity import Clipping
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
@@ -47,6 +46,7 @@ from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
 from research.errors import UserError
 from research.learner import Batch, StepMetrics, Sums
+from research.learner.stack import zeros_of
 from research.parallel.spmd.layout import BatchLayout
 from research.privacy import Account, Budget, Event, Groups, SimulationSeed, StepKeys, accounting
 from research.privacy.accounting import Spent
@@ -183,8 +183,8 @@ class ExamplePrivacy(FederatedAlgorithm):
                 )
         return units
 
-    def functions(self, setup: Setup) -> FederatedFunctions:
-        return PrivateClientFunctions(self, setup)
+    def engine(self, setup: Setup) -> RoundOfRun:
+        return PrivateClientRound(self, setup)
 
     def resolve(self, setup: Setup) -> Self:
         if isinstance(setup.data, FederatedDataset):
@@ -198,12 +198,12 @@ class ExamplePrivacy(FederatedAlgorithm):
         if self.noise_multiplier is None:
             raise UserError("this algorithm has no noise multiplier yet: call `resolve` before")
         training = super().build(setup)
-        functions: Any = training.functions
+        engine: Any = training.engine
         training.account = Account(
             budget_of_units(self.budget, setup.data),
             self.event(),
-            functions.ledger,
-            functions.with_ledger,
+            engine.ledger,
+            engine.with_ledger,
             is_simulation=self.seed is not None,
             violations=setup.data.privacy_violations("example"),
         )
@@ -228,13 +228,17 @@ def without_count(results: ClientResults) -> ClientResults:
     return results._replace(sums=results.sums._replace(metrics=_with_statistics(sums, others)))
 
 
-class PrivateClientFunctions(FederatedFunctions):
-    """Functions that give each client its secret, and count each round in the ledger."""
+class PrivateClientRound(RoundOfRun):
+    """Gives each client its secret, and counts each round in the ledger."""
 
     algorithm: ExamplePrivacy
     _dropped = 0.0
     """Number of examples that were not finite in the `_rounds` of this start."""
     _rounds = 0
+
+    def __init__(self, algorithm: ExamplePrivacy, setup: Setup):
+        super().__init__(algorithm, setup)
+        check_separable(self.single)
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         return super().stop_reason(metrics) or self._many_dropped(metrics)
@@ -243,12 +247,8 @@ class PrivateClientFunctions(FederatedFunctions):
         self._dropped += metrics.get(NOT_FINITE, 0.0)
         self._rounds += 1
         q, (clients, cohort, _) = self.algorithm.sampling_probability, self.population
-        expected = q * (self.round.examples or 0) * cohort / clients
+        expected = q * (self.examples or 0) * cohort / clients
         return why_failed(self._dropped, self._rounds * self.algorithm.steps_per_round, expected, q)
-
-    def _compile(self) -> None:
-        check_separable(self.single)
-        super()._compile()
 
     def clipping(self, rows: int) -> Clipping:
         """Returns how the clients of all devices clip a microbatch each, for `excess_influence`.
@@ -272,10 +272,10 @@ class PrivateClientFunctions(FederatedFunctions):
         sharding = NamedSharding(self.mesh, P(DEVICE))
         return Clipping(summed, BatchLayout.of(sharding, MICROBATCH * self.mesh.shape[DEVICE]))
 
-    def _initial(self, weights: Tree = None) -> FederatedState:
-        return self.with_ledger(super()._initial(weights), accounting.empty())
+    def initial(self, weights: Tree = None) -> FederatedState:
+        return self.with_ledger(super().initial(weights), accounting.empty())
 
-    def _step(self, state: FederatedState, batch: Batch) -> tuple[FederatedState, StepMetrics]:
+    def advance(self, state: FederatedState, batch: Batch) -> tuple[FederatedState, StepMetrics]:
         info, secrets, examples = self._clients_of(state, batch)
         results, _ = self.run_clients(state, info, secrets, examples)
         after, metrics = self.run_server(state, info, results)

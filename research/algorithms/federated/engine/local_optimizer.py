@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from research.algorithms.step_update import is_schedule
+from research.algorithms.proven_update import is_schedule
 from research.base import Tree
 from research.learner import Learner
 from research.optimizers import Optimizer

@@ -31,7 +31,6 @@ from research.aggregation.stages import StageFunctions
 from research.algorithms.algorithm import Algorithm
 from research.algorithms.federated.engine.aggregation import build_chain
 from research.algorithms.federated.engine.parts import fill, join, select_like
-from research.algorithms.functions import zeros_of
 from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveInt, divisors
@@ -42,6 +41,7 @@ from research.data.federated.partition import Automatic
 from research.data.source import weighted
 from research.errors import UserError
 from research.learner import Batch, Learner, Sums, TrainState, apply_gradients
+from research.learner.stack import zeros_of
 from research.losses import Totals
 from research.losses.loss import divisor, mean_loss
 from research.optimizers import SGD, Optimizer

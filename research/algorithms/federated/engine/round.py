@@ -9,53 +9,63 @@ The clients' part is written for one device of the mesh axis `replica`. The part
 other axes. Clients that fail, or whose update is not finite, have weight 0. Random numbers depend
 only on (seed, round, client), not on the other clients or on the device.
 
+A step of a run is a round. Its batch is [clients, ...], split over the mesh axis `replica`, and has
+every example of the clients once. A client's model may be split over all other axes.
+
+Communication over `replica`: an all-reduce of the sums. If a stage of the aggregation needs all
+updates side by side, there is an all-gather of the updates instead. If clients keep a state, it is
+sent to the device that computes the client, and back.
+
 A device computes its clients one after another, or in groups side by side (`vmap`). Each group's
 updates are added to a sum, so that a device stores the updates of one group at most.
-
-`FederatedState` is the state of a run between rounds, and `shardings` returns its sharding.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.aggregation.stages import size_of
 from research.aggregation.updates import finite
+from research.algorithms.engine import Engine
 from research.algorithms.federated.engine.aggregation import (
     AggregatedUpdate,
     Aggregation,
     SeparateUpdates,
     combine_separate,
 )
-from research.algorithms.federated.engine.local_optimizer import LocalOptimizer
 from research.algorithms.federated.engine.method import (
     Client,
     ClientTraining,
     FederatedMethod,
     LocalBatches,
-    LocalTraining,
     MeanUpdate,
     Server,
     add_sums,
     combine_sums,
 )
 from research.algorithms.federated.engine.parts import fill, select_like
-from research.algorithms.functions import with_leading_axis, zeros_of
 from research.algorithms.integer_state import as_summand, from_mean
-from research.algorithms.sent_part import EVERYTHING, SentPart
+from research.algorithms.local_update import LocalUpdate
+from research.algorithms.sent_part import EVERYTHING
 from research.base import Tree
 from research.communication.collective import DEVICE, SPLIT, Replicas, on_devices
-from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
+from research.learner import Batch, Learner, StepMetrics, Sums
 from research.learner.gradient_average import where_fixed
-from research.learner.stack import stacked_sharding
+from research.learner.placed_model import shardings_of
+from research.learner.stack import (
+    stack_copies,
+    stacked_sharding,
+    with_leading_axis,
+    with_model_at,
+    zeros_of,
+)
 from research.models.wrapping.own_collectives import without_manual_axes
 from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.side_by_side import side_by_side
@@ -88,40 +98,6 @@ class Population(NamedTuple):
     clients: int  # all clients
     cohort: int  # clients that a round has room for
     min_clients: int = 1  # clients that must answer; with fewer, a round has no effect
-
-
-def shardings(
-    shapes: FederatedState,
-    model: TrainState,
-    has_several_models: bool,
-    divides: bool,
-) -> Any:
-    """Returns the shardings of a state with these `shapes`.
-
-    `model` has the shardings of one model. `has_several_models` tells whether the server has
-    several models, and `divides` whether the size of the mesh axis `replica` divides the number of
-    client states.
-    """
-    mesh = jax.tree.leaves(model)[0].mesh
-    replicated = NamedSharding(mesh, P())
-    one_model = model.parameters
-    parameters = jax.tree.map(with_leading_axis, one_model) if has_several_models else one_model
-    model_shapes = abstract(shapes.parameters, parameters)
-    of_client = one_model
-    if isinstance(shapes.clients, WithStatistics):
-        of_client = WithStatistics(one_model, model.buffers)
-    return FederatedState(
-        step=replicated,  # type: ignore[arg-type]
-        parameters=parameters,
-        buffers=model.buffers,
-        optimizer=state_shardings(shapes.optimizer, model_shapes, replicated),
-        server=_like_parameters(shapes.server, one_model),
-        clients=_like_parameters(
-            shapes.clients, of_client, stacked_sharding if divides else with_leading_axis
-        ),
-        dropped=replicated,  # type: ignore[arg-type]
-        stages=state_shardings(shapes.stages, model_shapes, replicated),
-    )
 
 
 def _like_parameters(
@@ -179,11 +155,6 @@ def joined(examples: Batch) -> Batch:
     return jax.tree.map(lambda rows: rows.reshape(-1, *rows.shape[2:]), examples)
 
 
-def states_of(all_clients: Tree, info: Batch) -> Tree:
-    """Returns the states of the clients of a round, [cohort, ...]."""
-    return jax.tree.map(lambda table: jnp.take(table, info["client"], axis=0), all_clients)
-
-
 class ClientResults(NamedTuple):
     """Results that the clients of a round send to the server."""
 
@@ -191,16 +162,12 @@ class ClientResults(NamedTuple):
     separate: SeparateUpdates  # [clients, ...]; its updates are () if their sum is enough
 
 
-class ServerModel(Protocol):
-    """The part of `Learner` that a round needs beside local steps. A user's own step has it too."""
+class ServerModel(LocalUpdate, Protocol):
+    """What a round needs of the model beside its local steps."""
 
-    @property
-    def mesh(self) -> Mesh: ...
+    fixed: Tree
 
-    @property
-    def fixed(self) -> Tree: ...
-
-    def key(self, step: jax.Array) -> jax.Array: ...
+    def start(self, weights: Tree = None) -> tuple[Tree, Tree]: ...
 
     def with_statistics(
         self, buffers: Tree, changed: Callable[..., Tree], *others: Tree
@@ -211,27 +178,40 @@ class ServerModel(Protocol):
     ) -> StepMetrics: ...
 
 
-@dataclass(frozen=True)
-class Round:
-    """The pure functions of a round. A subclass says how its clients take local steps."""
+class Round[Single: ServerModel = Learner](Engine[Single]):
+    """The engine of federated learning. A subclass says how its clients take local steps."""
 
-    algorithm: FederatedMethod
-    model: ServerModel
-    width: int
-    """Number of clients that a device computes side by side."""
-    aggregation: Aggregation
-    optimizer: optax.GradientTransformation
-    """Optimizer of the server."""
-    population: Population
-    byzantine: np.ndarray | None
+    model_fields = "parameters", "buffers"  # the optimizer is the server's own
+    own_batches = True
+    theory_covers_models = False
+    sent = EVERYTHING
+    """The parameters that clients and server send. Frozen ones have an update of 0."""
+    byzantine: np.ndarray | None = None
     """Whether each client of the population is an attacker, if there is an attack."""
     examples: int | None = None
     """Number of training examples of all clients (None: only their shapes are known)."""
 
-    @cached_property
-    def sent(self) -> SentPart:
-        """The parameters that clients and server send. Frozen ones have an update of 0."""
-        return EVERYTHING
+    def __init__(
+        self,
+        single: Single,
+        algorithm: FederatedMethod,
+        aggregation: Aggregation,
+        optimizer: optax.GradientTransformation,
+        num_clients: int,
+    ):
+        """The `optimizer` is the server's. A step may not know its `num_clients`, and gives 0."""
+        super().__init__(single)
+        self.algorithm = algorithm
+        self.aggregation = aggregation
+        self.optimizer = optimizer
+        self._num_clients = num_clients
+        devices = single.mesh.shape[DEVICE]
+        cohort = algorithm.rows_per_round(num_clients, devices)
+        least = aggregation.min_clients(algorithm.min_clients)
+        self.population = Population(max(num_clients, algorithm.clients_per_round), cohort, least)
+        self.models_per_device = cohort // devices
+        self.width = algorithm.clients_side_by_side(self.models_per_device)
+        """Number of clients that a device computes side by side."""
 
     @property
     def tolerates_faults(self) -> bool:
@@ -253,22 +233,78 @@ class Round:
         """Returns the local steps of the `client` with this number, in the round after `state`."""
         raise NotImplementedError
 
-    def initial(
-        self, parameters: Tree, buffers: Tree, server: Tree, clients: Tree
-    ) -> FederatedState:
-        """Returns the state before the first round, with these states of `server` and `clients`."""
+    # The state ------------------------------------------------------------------------------------
+
+    def initial(self, weights: Tree = None) -> FederatedState:
+        one_model, buffers = self.single.start(weights)
+        parameters = self._server_models(one_model, weights)
+        server = self.algorithm.server_state(one_model, self._num_clients)
+        clients = stack_copies(self._new_client(one_model, buffers), self.num_client_states)
         zero = jnp.zeros((), jnp.int32)
         optimizer = self.optimizer.init(parameters)
         stages = self.aggregation.init(self.algorithm.upload(parameters, server))
         return FederatedState(zero, parameters, buffers, optimizer, server, clients, zero, stages)
 
-    def traffic(self, parameters: Tree, server_state: Tree, rounds: int) -> dict[str, Tree]:
-        """Returns the bytes that the server and its clients send in one round, and in `rounds`."""
-        download = self.algorithm.download(parameters, server_state)
-        upload = self.algorithm.upload(parameters, server_state)
+    def _server_models(self, first: Tree, weights: Tree) -> Tree:
+        """Returns the initial parameters of the server, given those of its `first` model."""
+        return first
+
+    def _new_client(self, parameters: Tree, buffers: Tree) -> Tree:
+        """Returns the initial state of a client."""
+        return self.algorithm.client_state(parameters)
+
+    @property
+    def num_client_states(self) -> int:
+        """Number of client states on the devices."""
+        return self._num_clients
+
+    def _placed(self) -> FederatedState:
+        shapes = jax.eval_shape(self.initial)
+        replicated = self.replicated
+        buffers = self.single.shardings.buffers
+        # Only a client in training needs the whole parameters of ZeRO's stage 1.
+        one_model = shardings_of(self.single.shards)
+        parameters = (
+            one_model if self.copies is None else jax.tree.map(with_leading_axis, one_model)
+        )
+        model_shapes = abstract(shapes.parameters, parameters)
+        of_client = one_model
+        if isinstance(shapes.clients, WithStatistics):
+            of_client = WithStatistics(one_model, buffers)
+        divides = self.num_client_states % self.mesh.shape[DEVICE] == 0
+        by_client = stacked_sharding if divides else with_leading_axis
+        shardings = FederatedState(
+            step=replicated,
+            parameters=parameters,
+            buffers=buffers,
+            optimizer=state_shardings(shapes.optimizer, model_shapes, replicated),
+            server=_like_parameters(shapes.server, one_model),
+            clients=_like_parameters(shapes.clients, of_client, by_client),
+            dropped=replicated,
+            stages=state_shardings(shapes.stages, model_shapes, replicated),
+        )
+        return abstract(shapes, shardings)
+
+    def load(self, state: FederatedState, info: Batch) -> Tree:
+        """Returns the states of the clients of a round, [cohort, ...]."""
+        return jax.tree.map(lambda table: jnp.take(table, info["client"], axis=0), state.clients)
+
+    def store(
+        self, state: FederatedState, info: Batch, client_states: Tree, parameters: Tree
+    ) -> Tree:
+        """Returns the states of all clients after a round. `client_states` [cohort, ...] are the
+        new ones of the round's clients, and `parameters` the new parameters of the server."""
+        return with_model_at(state.clients, info["client"], client_states)
+
+    def extra_metrics(self, step: int, state: FederatedState) -> dict[str, Any]:
+        """Returns the bytes that the server and its clients send in one round, and in all."""
+        download = self.algorithm.download(state.parameters, state.server)
+        upload = self.algorithm.upload(state.parameters, state.server)
         download, upload = self.sent.take((download, upload))
         size = self.population.cohort * (size_of(download) + self.aggregation.bytes_sent(upload))
-        return {"bytes_sent": size, "bytes_sent_total": rounds * size}
+        return {"bytes_sent": size, "bytes_sent_total": step * size}
+
+    # A round --------------------------------------------------------------------------------------
 
     def client(
         self, state: FederatedState, info: Tree, client_state: Tree, examples: Batch
@@ -287,7 +323,7 @@ class Round:
             LocalBatches(examples, info["order"]),
             info["steps"],
             info["examples"],
-            jax.random.fold_in(self.model.key(state.step), info["client"]),
+            jax.random.fold_in(self.single.key(state.step), info["client"]),
             info["client"],
             info.get("staleness", 0),
         )
@@ -323,7 +359,7 @@ class Round:
         sums = UpdateSums(
             weight,
             () if stacks else jax.tree.map(weighted, message),
-            self.model.with_statistics(zeros, summand, state.buffers, buffers),
+            self.single.with_statistics(zeros, summand, state.buffers, buffers),
             jax.tree.map(lambda x: jnp.where(answered, x, 0), update.result.metrics),
             answered.astype(jnp.float32),
         )
@@ -341,7 +377,7 @@ class Round:
         not finite, the round is computed again with a check of each update. For small models this
         check takes a seventh of a round.
         """
-        devices, is_mean = Replicas(self.model.mesh.shape[DEVICE]), self.aggregation.is_mean
+        devices, is_mean = Replicas(self.mesh.shape[DEVICE]), self.aggregation.is_mean
         is_private = self.algorithm.privacy_needs() != "none"
 
         def on_device(state: FederatedState, info: Batch, old_states: Tree, examples: Batch) -> Any:
@@ -368,30 +404,29 @@ class Round:
         )
         return ClientResults(sums, updates), client_states
 
+    @jax.named_scope("server")
     def run_server(
         self,
         state: FederatedState,
         info: Batch,
         results: ClientResults,
-        secret: jax.Array | None,
-        shardings: Any,
+        secret: jax.Array | None = None,
     ) -> tuple[FederatedState, StepMetrics]:
         """Returns the state after a round, with the old states of the clients, and the metrics.
 
         `secret` is the key of the round's noise, if the algorithm has client-level privacy.
-        `shardings` are those of the state.
         """
         sums, updates = results
         aggregation, replicated = self.aggregation, (state.stages, state.step, secret)
         if aggregation.stacks:
-            of_update = shardings.parameters, shardings.server
+            of_update = self.shardings.parameters, self.shardings.server
             result = combine_separate(
                 aggregation,
                 updates,
                 info["client"],
                 replicated,
                 of_update,
-                self.model.mesh.shape[DEVICE],
+                self.mesh.shape[DEVICE],
                 self.sent,
             )
         else:
@@ -415,10 +450,12 @@ class Round:
             lambda new, old: jnp.where(enough, new, old), after, before
         )
         # Neither noise nor weight decay moves a fixed parameter.
-        parameters = where_fixed(self.model.fixed, lambda _, old: old, parameters, state.parameters)
+        parameters = where_fixed(
+            self.single.fixed, lambda _, old: old, parameters, state.parameters
+        )
         buffers = state.buffers
         if not self.algorithm.local_statistics:
-            buffers = self.model.with_statistics(
+            buffers = self.single.with_statistics(
                 buffers,
                 lambda old, total: jnp.where(enough, from_mean(old, total / sums.weight), old),
                 sums.buffers,
@@ -447,7 +484,7 @@ class Round:
         info: Batch,
         norms: tuple[jax.Array, jax.Array],
     ) -> StepMetrics:
-        metrics = self.model.metrics(state.step, sums.metrics, *norms)
+        metrics = self.single.metrics(state.step, sums.metrics, *norms)
         metrics["clients"] = sums.answered
         if self.aggregation.is_grouped and self.aggregation.has_rule:
             metrics["groups"] = result.num_updates
@@ -455,36 +492,3 @@ class Round:
             byzantine = jnp.asarray(self.byzantine)[info["client"]]
             metrics["byzantine"] = jnp.sum(byzantine, dtype=jnp.float32)
         return metrics
-
-
-@dataclass(frozen=True)
-class RoundOfRun(Round):
-    """A round whose clients train a learner."""
-
-    model: Learner
-    local: LocalOptimizer = field(kw_only=True)
-
-    @cached_property
-    def sent(self) -> SentPart:
-        return SentPart.of(self.model)
-
-    def learning_rate(self, step: jax.Array) -> jax.Array:
-        """Returns the learning rate of the local steps in a round, [] float32."""
-        return jnp.asarray(self.local.schedule(step), jnp.float32)
-
-    def training(self, state: FederatedState, client: jax.Array) -> LocalTraining:
-        local, learning_rate = self.local, self.learning_rate(state.step)
-        factor = jnp.asarray(local.factor(state.step), jnp.float32)
-        is_split = self.model.mesh.size > self.model.mesh.shape[DEVICE]
-        optimizer = local.in_round(state.step)
-        return LocalTraining(self.model, optimizer, learning_rate, factor, local.momentum, is_split)
-
-    def personalized(self, client: Client) -> Client:
-        """Returns a `client` with its own model, for an evaluation.
-
-        Fine-tuning is no round, and often follows the last one. So a schedule inside the optimizer
-        starts again, and counts the steps of the fine-tuning.
-        """
-        assert isinstance(client.training, LocalTraining)
-        training = client.training._replace(optimizer=self.local.transformation)
-        return self.algorithm.personalized(client._replace(training=training))

@@ -16,14 +16,13 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cache, partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 from jax.extend.core import Jaxpr
-from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.around_step import CheckedBatches, Inputs, State
@@ -36,10 +35,7 @@ from research.algorithms.federated.engine.method import (
 from research.algorithms.federated.engine.round import (
     ClientResults,
     FederatedState,
-    Population,
     joined,
-    shardings,
-    states_of,
 )
 from research.algorithms.federated.engine.step_clients import (
     ModelOfStep,
@@ -47,14 +43,13 @@ from research.algorithms.federated.engine.step_clients import (
     ShortBatches,
     takes_all_steps,
 )
-from research.algorithms.functions import with_model_at
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.data.federated.cohorts import DeviceExamples, given_round
 from research.errors import RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_of_cost
-from research.learner import Batch, StepMetrics, TrainState
-from research.learner.stack import check_divides, stack_copies
+from research.learner import Batch, StepMetrics
+from research.learner.stack import check_divides
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.local_steps.local_step import LocalStep
@@ -116,10 +111,9 @@ class FederatedStep(BatchingStep):
         """The numbers of examples that clients have had so far."""
         self._short: dict[LocalStep, ShortBatches] = {}
         self._dependence = cache(partial(_dependence_on_size, cache(_maskable_program)))
-        self._round = cache(self._new_round)
         self._last_round: _Answers | None = None
 
-    def _new_round(self, local: LocalStep) -> "RoundOfStep":
+    def _new_engine(self, local: LocalStep) -> RoundOfStep:
         algorithm = self._algorithm
         cohort = algorithm.rows_per_round(self._num_clients, local.mesh.shape[DEVICE])
         check_divides(cohort, local.mesh, "clients", "clients_per_round =")
@@ -129,48 +123,24 @@ class FederatedStep(BatchingStep):
         if not aggregation.is_mean:
             setting = "privacy" if aggregation.is_private else "aggregate"
             _check_nothing_bypasses(local, jax.tree.leaves(model.buffers.numbers), setting)
-        least = aggregation.min_clients(algorithm.min_clients)
-        return RoundOfStep(
-            algorithm=algorithm,
-            model=model,
-            width=algorithm.clients_side_by_side(cohort // local.mesh.shape[DEVICE]),
-            aggregation=aggregation,
-            optimizer=_server_optimizer(algorithm),
-            population=Population(max(self._num_clients, cohort), cohort, least),
-            byzantine=None,
-        )
+        optimizer = _server_optimizer(algorithm)
+        round_ = RoundOfStep(model, algorithm, aggregation, optimizer, self._num_clients)
+        is_default = algorithm.partition is FederatedMethod.partition
+        if jax.tree.leaves(round_.shardings.clients) and (is_default or not self._num_clients):
+            raise UserError(
+                f"{self._method} keeps a state for each client, so it needs the number of all "
+                "clients: give it as partition=research.data.IID(num_clients=...)"
+            )
+        return round_
+
+    def _round(self, local: LocalStep) -> RoundOfStep:
+        return cast(RoundOfStep, self._engine(local))
 
     def _with_roles(self, local: LocalStep) -> LocalStep:
         return local.with_copies
 
     def _num_examples(self, local: LocalStep) -> None:
         return None
-
-    def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
-        round_ = self._round(local)
-        weights = local.weights.of(arrays)
-        server = self._algorithm.server_state(weights, self._num_clients)
-        of_client = self._algorithm.client_state(weights)
-        is_default = self._algorithm.partition is FederatedMethod.partition
-        if jax.tree.leaves(of_client) and (is_default or not self._num_clients):
-            raise UserError(
-                f"{self._method} keeps a state for each client, so it needs the number of all "
-                "clients: give it as partition=research.data.IID(num_clients=...)"
-            )
-        own = round_.initial(weights, (), server, stack_copies(of_client, self._num_clients))
-        return State(arrays, own._replace(parameters=()))
-
-    def _shardings(self, local: LocalStep, shapes: State) -> State:
-        own = self._of_server(local, shapes.algorithm)
-        return State(local.state_shardings, own._replace(parameters=()))
-
-    def _of_server(self, local: LocalStep, shapes: FederatedState) -> FederatedState:
-        """Returns the shardings of the algorithm's state, with those of the weights."""
-        whole: Tree = NamedSharding(local.mesh, P())
-        model = TrainState(whole, local.weights.of(local.state_shardings), (), ())
-        shapes = shapes._replace(parameters=local.weights.of(local.state_shapes))
-        divides = self._num_clients % local.mesh.shape[DEVICE] == 0
-        return shardings(shapes, model, has_several_models=False, divides=divides)
 
     # A round ------------------------------------------------------------------------------------
 
@@ -331,26 +301,20 @@ class FederatedStep(BatchingStep):
                 "pass clients of one length"
             )
         round_ = self._round(local)
-        model = round_.model
         info, examples, short, secret, results = inputs.batch
-        before: FederatedState = state.algorithm._replace(
-            parameters=local.weights.of(state.arrays), buffers=model.buffers.of(state.arrays)
-        )
+        before: FederatedState = self._with_model(local, state)
         clients = before.clients
         if not isinstance(results, ClientResults):
             # Clients do not read the server's optimizer. They get the step's other arrays there.
             sent = before._replace(optimizer=(state.arrays, inputs.shared, short), clients=())
-            results, kept = round_.run_clients(sent, info, states_of(clients, info), examples)
-            clients = with_model_at(clients, info["client"], kept)
+            results, kept = round_.run_clients(sent, info, round_.load(before, info), examples)
+            clients = round_.store(before, info, kept, before.parameters)
         if isinstance(inputs.batch.part, _OnlyClients):
             return state._replace(algorithm=state.algorithm._replace(clients=clients)), [results]
 
-        placed = self._of_server(local, self._shapes.algorithm)
-        after, metrics = round_.run_server(before, info, results, secret, placed)
-        arrays = local.weights.put(after.parameters, state.arrays)
-        if not round_.aggregation.is_private:  # a counter would reveal the sizes of the clients
-            arrays = model.buffers.put(after.buffers, arrays)
-        own = after._replace(parameters=(), buffers=(), clients=clients)
+        after, metrics = round_.run_server(before, info, results, secret)
+        if round_.aggregation.is_private:  # a counter would reveal the sizes of the clients
+            after = after._replace(buffers=before.buffers)
         _, batch = self._first_local(local, state, inputs)
         of_step = local.inputs_with(inputs.shared, batch)
         all_answered = results.sums.answered == jnp.sum(info["sampled"])
@@ -358,7 +322,7 @@ class FederatedStep(BatchingStep):
         # An algorithm may also give the weight 0 to a client that has answered.
         is_finite = (results.separate.weight != 0) | all_answered | ~info["sampled"]
         answers = jax.lax.with_sharding_constraint(_Answers(info["client"], is_finite), P())
-        return State(arrays, own), [*outputs, answers]
+        return self._state_after(local, state, after._replace(clients=clients)), [*outputs, answers]
 
     def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
         # The host checks the round before, so that it need not wait for this one.
@@ -397,10 +361,7 @@ class FederatedStep(BatchingStep):
         return CheckedBatches(state.arrays, batches)
 
     def _metrics(self, state: State) -> dict[str, Tree]:
-        own: FederatedState = state.algorithm
-        weights = self._first.weights.of(state.arrays)
-        traffic = self._round(self._first).traffic(weights, own.server, int(own.step))
-        return traffic | {"clients_dropped": own.dropped}
+        return super()._metrics(state) | {"clients_dropped": state.algorithm.dropped}
 
 
 def _next_power(base: int, least: float) -> int:
@@ -453,15 +414,15 @@ def _outputs(
     One step with the server's `arrays` and these `inputs` gives the outputs that are no metrics,
     such as the next key. It also stands in for an empty sample of a private round.
     """
-    local = round_.model.local
+    local = round_.single.local
     least = round_.population.min_clients
     has_enough = (metrics["clients"] >= least) & (all_answered | round_.tolerates_faults)
     has_enough &= metrics.get("groups", jnp.inf) >= round_.aggregation.min_updates
     outputs = dict[int, Tree]()
-    if not least or len(round_.model.metrics_of_steps) < len(local.roles.outputs):
+    if not least or len(round_.single.metrics_of_steps) < len(local.roles.outputs):
         outputs |= enumerate(local.on_one_device()(arrays, inputs)[1])
     results = jax.tree.leaves(local.roles.flow.results)
-    for position in round_.model.metrics_of_steps:
+    for position in round_.single.metrics_of_steps:
         output = metrics[str(position)]
         if not least:
             output = jnp.where(metrics["clients"] > 0, output, outputs[position])

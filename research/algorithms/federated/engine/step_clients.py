@@ -17,7 +17,7 @@ from research.algorithms.federated.engine.round import (
     FederatedState,
     Round,
 )
-from research.algorithms.step_update import key_of_step, with_schedules_at
+from research.algorithms.proven_update import ProvenUpdate, with_schedules_at
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.errors import UserError, in_one_line, place_of_error
@@ -47,21 +47,21 @@ class ShortBatches:
     """The sizes for which masks are not proven. Each has its own copy of the step."""
 
 
-class ModelOfStep:
-    """Is the `ServerModel` of a step."""
+class ModelOfStep(ProvenUpdate):
+    """Is the `ServerModel` of a step. Its buffers are the arrays that the server averages."""
 
     def __init__(self, local: LocalStep):
-        self.local = local
-        self.mesh = local.mesh
+        changed = {*jax.tree.leaves(local.buffers.numbers)}
+        super().__init__(local, buffers=local.select(changed - local.roles.keys))
         self.fixed = jax.tree.map(lambda _: False, local.weights.numbers)
-        self.buffers = local.select({*jax.tree.leaves(local.buffers.numbers)} - local.roles.keys)
         optimizer = jax.tree.leaves(local.optimizer.numbers)
         self.renewed = local.select({*optimizer, *local.roles.keys} & {*local.roles.state})
         self.metrics_of_steps = [*filter(local.results.is_metric, range(len(local.roles.outputs)))]
         """The positions of the outputs that are added or averaged over all local steps."""
 
-    def key(self, step: jax.Array) -> jax.Array:
-        return key_of_step(step)
+    def start(self, weights: Tree = None) -> tuple[Tree, Tree]:
+        model = self.initial(weights)
+        return model.parameters, model.buffers
 
     def with_statistics(self, buffers: Tree, changed: Callable[..., Tree], *others: Tree) -> Tree:
         return jax.tree.map(changed, buffers, *others)
@@ -102,11 +102,8 @@ class ModelOfStep:
         return Sums(Totals(loss=jnp.zeros(()), metrics=metrics, targets=count), Extras({}, {}))
 
 
-@dataclass(frozen=True)
-class RoundOfStep(Round):
+class RoundOfStep(Round[ModelOfStep]):
     """A round whose clients train with a user's step."""
-
-    model: ModelOfStep
 
     def training(self, state: FederatedState, client: jax.Array) -> "_TrainingOfStep":
         return _TrainingOfStep(self, _Visit(state.step, client), *state.optimizer)
@@ -130,8 +127,8 @@ class _TrainingOfStep:
         shared: list[Tree],
         short: ShortBatches,
     ):
-        self._model = round_.model
-        self._local = local = round_.model.local
+        self._model = round_.single
+        self._local = local = round_.single.local
         self._visit = visit
         self._shared = shared
         self._short = short

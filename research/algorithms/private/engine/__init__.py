@@ -1,1 +1,1 @@
-"""The machinery of private algorithms: their base class, training step and clipping."""
+"""The machinery of private algorithms: their base class, their engine and the clipping."""

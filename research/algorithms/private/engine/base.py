@@ -1,49 +1,26 @@
-"""The base class and the training step of algorithms with differential privacy for every example.
+"""The base class of algorithms with differential privacy for every example.
 
 The privacy budget (ε, δ) holds for adding or removing one example, or one of the data's `units`. It
 determines the noise. A subclass returns its batches, and describes its clipping and noise by a
-`Mechanism`. The training step is:
-
-    g_i = ∇ℓ(w_t; x_i)                        i ∈ B, ℓ: the mean over the targets of an example
-    ḡ_i = g_i · min(1, C / ‖g_i‖₂)            by `per_example`
-    g̃ = 1/(q·N) · (Σ_{i ∈ B} ḡ_i + z·C·y_t)   y_t: noise, independent or correlated over steps
-    w_{t+1} = w_t + optimizer(g̃)              any optimizer of optax, without a cost in ε
-
-The denominator is the *expected* batch size, because the actual size of a random batch is private.
-
-The guarantee covers the parameters, the state of the optimizer and the clipping norms. It also
-covers everything computed from them: generated text, exports, `parameter_norm`, `gradient_norm` and
-`clip_norm`. It does not cover `past_noise`, which later steps subtract. **It does not cover the
-metrics of examples either**: `loss`, `accuracy`, `examples_drawn`, `examples_dropped`,
-`share_clipped`, all evaluations, and the names of examples in error messages. Do not publish
-metrics.jsonl, unless the training data may be published.
-
-Communication is that of synchronous training: one all-reduce of summed gradients over `data`.
+`Mechanism`. `mechanism.py` has the training step, and says what the guarantee covers.
 """
 
 import operator
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import ClassVar, Self
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
-from research.algorithms.functions import Functions, with_leading_axis
 from research.algorithms.own_loss import TreeModule
 from research.algorithms.private.engine.clipping import (
-    ClipMicrobatch,
-    ClippedSum,
     NormMethod,
     gradient_of_objective,
     padded_batch,
-    per_example,
-    sum_over_microbatches,
 )
-from research.algorithms.sensitivity import Clipping
+from research.algorithms.private.engine.mechanism import Mechanism, PrivateEngine
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
@@ -55,334 +32,52 @@ from research.data.privacy_units import UnitExamples
 from research.data.schema import Schema
 from research.data.shapes import ShapesOnly
 from research.errors import UserError
-from research.learner import Batch, Learner, StepMetrics, TrainState, num_rows
-from research.learner.placed_model import shardings_of
+from research.learner import Learner
 from research.learner.state import without_shardings
 from research.learner.traits import never_updated
 from research.optimizers import Optimizer
-from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.rewrites.offload import Offload
-from research.parallel.spmd.layout import BatchLayout, batch_sharding, constrain
+from research.parallel.spmd.layout import BatchLayout, batch_sharding
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import (
     Account,
     Budget,
     Event,
-    Groups,
-    Ledger,
     Plan,
-    Quantile,
     SimulationSeed,
     StepKeys,
-    adapt_bounds,
-    correlate,
-    gaussian,
-    initial_past,
-    noise_of_sum,
 )
-from research.privacy import accounting as ledger
 from research.privacy.accounting import Spent
 from research.privacy.clipping import MIXED_EXAMPLES
-from research.privacy.exact_noise import EXACT_NOISE, CountNoise, Grid
-from research.privacy.keys import DROPOUT, NOISE, derive
-from research.privacy.noise import COUNTS, KEY, KEY_WORDS, key_words
-
-OF_THE_UPDATE = {"gradient_norm", "parameter_norm", "learning_rate"}
-"""The metrics of `Learner` that are no means over examples."""
 
 
-class Mechanism(NamedTuple):
-    """The clipping and the noise of a step."""
-
-    event: Event  # z and q, for the privacy accounting
-    expected: float  # q·N: expected number of examples in a batch
-    clip_norm: float  # C; with adaptive clipping its initial value
-    keys: StepKeys  # of noise and dropout
-    clip_by_layer: bool = False
-    quantile: Quantile | None = None  # adaptive clipping
-    bands: int = 1  # number of steps over which noise is correlated (1: independent noise)
-    exact_summands: int | None = None  # with exact noise, the largest number of examples in a batch
-
-
-class PrivateState(NamedTuple):
-    """The state of a private run between two steps."""
-
-    step: jax.Array  # [] int32
-    parameters: Tree
-    buffers: Tree
-    optimizer: Tree
-    bounds: jax.Array  # [groups] float32: the clipping norm of each group
-    dropped: jax.Array  # [] int32: number of examples so far whose gradient was not finite
-    ledger: Ledger  # the releases so far, for the privacy accounting
-    past_noise: Tree  # y of the last steps: [bands - 1, ...] like the parameters; () with 1 band
-
-
-class Secrets(NamedTuple):
-    """The inputs of a step that nobody may learn."""
-
-    noise: jax.Array  # uint32 [8]: the key of the noise
-    dropout: jax.Array  # a key of JAX
-    exact_noise: jax.Array | None
-
-
-class PrivateGradient:
-    """Turns a clipped sum into the noisy gradient of a step, in a run or in a user's own step."""
-
-    def __init__(
-        self, mechanism: Mechanism, microbatches: int, shards: Tree, lists: StackedLists = NO_LISTS
-    ):
-        """`shards` are the shapes and shardings of the gradient, which stacks these `lists`."""
-        self.mechanism = mechanism
-        self.microbatches = microbatches
-        self._shards = shards
-        self._lists = lists
-        self._clipped_apart = lists if mechanism.clip_by_layer else NO_LISTS
-        self.groups = Groups.of(self._clipped_apart.listed(shards), mechanism.clip_by_layer)
-        self.noise_multiplier = noise_of_sum(
-            mechanism.event.noise_multiplier, mechanism.quantile, self.groups.size
+def private_engine(
+    single: Learner, mechanism: Mechanism, microbatches: int, norm_method: NormMethod = "auto"
+) -> PrivateEngine:
+    """Returns the engine of a run. Raises UserError for models and meshes that mix examples."""
+    check_separable(single)
+    if mechanism.exact_summands is not None and norm_method == "ghost":
+        raise UserError(
+            "--algorithm.exact-noise True rounds the gradient of each example, which "
+            "--algorithm.norm-method ghost does not compute: use auto"
         )
-        self.grid, self.count_noise = self._exact_noise(shards)
-
-    def _exact_noise(self, parameters: Tree) -> tuple[Any, Any]:
-        """Returns the grid of the vectors and the noise of the counts, or (None, None)."""
-        summands, quantile = self.mechanism.exact_summands, self.mechanism.quantile
-        if summands is None:
-            return None, None
-        size = sum(leaf.size for leaf in jax.tree.leaves(parameters))
-        deviation = 1.0 if quantile is None else quantile.deviation
-        counts = CountNoise.of(self.groups.size, deviation)
-        return Grid.finest(size, summands, self.noise_multiplier), counts
-
-    def why_failed(self, dropped: float, steps: float) -> str | None:
-        """Returns a sentence if so many `steps` have dropped too many of their examples."""
-        mechanism = self.mechanism
-        reason = why_failed(
-            dropped, steps, mechanism.expected, mechanism.event.sampling_probability
-        )
-        return reason and f"{reason}; if their terms nearly cancel, use norm_method per_example"
-
-    def _stated_bounds(self) -> np.ndarray:
-        return self.groups.bounds(self.mechanism.clip_norm)
-
-    def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
-        """Returns the keys of noise and dropout, uint32 [10]. Exact noise itself is an input,
-        int32 [parameters + groups]."""
-        noise, dropout = (self.mechanism.keys.at(step, purpose) for purpose in (NOISE, DROPOUT))
-        inputs = {KEY: np.concatenate([key_words(noise), key_words(dropout)[:2]])}
-        if self.grid is not None:
-            counts = self.count_noise.sample(derive(noise, b"counts"))
-            inputs[EXACT_NOISE] = np.concatenate([self.grid.sample(noise), counts])
-        return inputs
-
-    def split_secrets(self, batch: Batch) -> tuple[Batch, Secrets]:
-        """Returns the examples of a step's `batch`, and its `extra_inputs`."""
-        batch = dict(batch)
-        exact_noise = batch.pop(EXACT_NOISE, None)
-        noise, dropout = jnp.split(batch.pop(KEY), [KEY_WORDS])
-        dropout = jax.random.wrap_key_data(dropout, impl="threefry2x32")
-        return batch, Secrets(noise, dropout, exact_noise)
-
-    def with_keys(self, batch: Batch, key: jax.Array) -> Batch:
-        """Returns the `batch` with a key of dropout for each example."""
-        # Dropout depends on the position of an example among all examples of the step. So it is the
-        # same on a mesh with another number m of microbatches. Examples fill one microbatch after
-        # another, and row r is in microbatch r mod m.
-        rows = jnp.arange(num_rows(batch))
-        row, microbatch = jnp.divmod(rows, self.microbatches)
-        positions = microbatch * (len(rows) // self.microbatches) + row
-        keys = jax.vmap(lambda position: jax.random.fold_in(key, position))(positions)
-        return batch | {"keys": constrain(keys, "batch")}
-
-    def release(
-        self, summed: ClippedSum, bounds: jax.Array, past_noise: Tree, secrets: Secrets
-    ) -> tuple[Tree, jax.Array, Tree]:
-        """Returns g̃, and the clipping norms and the past noise for the next step."""
-        expected, quantile = self.mechanism.expected, self.mechanism.quantile
-        bound = jnp.sqrt(jnp.sum(bounds**2))  # C
-        within = summed.within
-        if secrets.exact_noise is None:
-            own = self._lists.listed(self._shards)
-            noise = self._lists.stacked(gaussian(own, secrets.noise, shardings_of(own)))
-            noise, past_noise = correlate(noise, past_noise, self.mechanism.bands)
-            deviation = self.noise_multiplier * bound
-            noisy = jax.tree.map(lambda s, y: s + deviation * y, summed.gradients, noise)
-            if quantile is not None:
-                within += quantile.deviation * gaussian(within, secrets.noise, purpose=COUNTS)
-        else:
-            noise, noise_of_counts = jnp.split(secrets.exact_noise, [self.grid.size])
-            noisy = self._lists.unstacking(self.grid.release)(summed.gradients, noise, bound)
-            within = self.count_noise.release(within, noise_of_counts)
-        if quantile is not None:
-            bounds = adapt_bounds(bounds, within, quantile, expected)
-        return jax.tree.map(lambda leaf: leaf / expected, noisy), bounds, past_noise
+    # A parameter that is never updated must not use up a part of the clipping norm.
+    fixed = jax.tree.map(operator.or_, single.fixed, _never_updated(single))
+    gradient = gradient_of_objective(single.objective, fixed)
+    return PrivateEngine(single, mechanism, microbatches, gradient, norm_method)
 
 
-class PrivateFunctions(PrivateGradient, Functions):
-    """Functions of one model with a private training step, compiled for one mesh."""
-
-    def __init__(
-        self,
-        single: Learner,
-        mechanism: Mechanism,
-        microbatches: int,
-        norm_method: NormMethod = "auto",
-    ):
-        """`single` are the functions of the model without privacy. Raises UserError for models and
-        meshes that mix the examples of a batch."""
-        check_separable(single)
-        Functions.__init__(self, single)
-        PrivateGradient.__init__(self, mechanism, microbatches, single.shards, single.lists)
-        self._clip = self._clip_function(norm_method)
-
-        replicated = self.replicated
-        shapes = jax.eval_shape(self._initial)
-        past_noise = ()
-        if mechanism.bands > 1:
-            past_noise = jax.tree.map(with_leading_axis, shardings_of(single.shards))
-        shardings = PrivateState(
-            **single.shardings._asdict(),
-            bounds=replicated,
-            dropped=replicated,
-            ledger=jax.tree.map(lambda _: replicated, shapes.ledger),
-            past_noise=past_noise,
-        )
-        self.define(shapes, shardings)
-
-    def with_settings(self, state: PrivateState) -> PrivateState:
-        """Returns the state with the clipping norm of the mechanism, unless that is adapted."""
-        if self.mechanism.quantile is not None:
-            return state
-        return state._replace(bounds=jax.device_put(self._stated_bounds(), self.replicated))
-
-    def undefined_metrics(self, metrics: dict[str, float]) -> list[str]:
-        if metrics["examples_drawn"]:
-            return []
-        return [name for name in metrics.keys() - OF_THE_UPDATE if np.isnan(metrics[name])]
-
-    def stop_reason(self, metrics: dict[str, float]) -> str | None:
-        return self.why_failed(metrics["examples_dropped"], metrics["step"])
-
-    # A step -------------------------------------------------------------------------------------
-
-    def _initial(self, weights: Tree = None) -> PrivateState:
-        single = self.single.initial(weights)
-        return PrivateState(
-            **single._asdict(),
-            bounds=jnp.asarray(self._stated_bounds()),
-            dropped=jnp.zeros((), jnp.int32),
-            ledger=ledger.empty(),
-            past_noise=initial_past(single.parameters, self.mechanism.bands),
-        )
-
-    def _step(self, state: PrivateState, batch: Batch) -> tuple[PrivateState, StepMetrics]:
-        batch, secrets = self.split_secrets(batch)
-        summed = self.clipped_sum(
-            state.parameters, state.bounds, batch, secrets.dropout, state.buffers
-        )
-        gradients, bounds, past_noise = self.release(
-            summed, state.bounds, state.past_noise, secrets
-        )
-        bound = jnp.sqrt(jnp.sum(state.bounds**2))  # C
-
-        public_key = self.single.key(state.step)  # the loss is private, so no optimizer gets it
-        model, norms = self.single.apply_update(TrainState(*state[:4]), gradients, public_key)
-        after = PrivateState(
-            *model,
-            bounds,
-            state.dropped + summed.dropped.astype(jnp.int32),
-            ledger.add_event(state.ledger, self.mechanism.event),
-            past_noise,
-        )
-        return after, self._metrics(state.step, summed, norms, bound, after.dropped)
-
-    def _metrics(
-        self,
-        step: jax.Array,
-        summed: ClippedSum,
-        norms: tuple[jax.Array, jax.Array],
-        bound: jax.Array,
-        dropped: jax.Array,
-    ) -> StepMetrics:
-        """Returns the metrics of `Learner`, and those of clipping."""
-        metrics = self.single.metrics(step, summed.metrics, *norms)
-        for name in metrics.keys() - OF_THE_UPDATE:  # an empty sample has no mean
-            metrics[name] = jnp.where(summed.examples > 0, metrics[name], jnp.nan)
-        return metrics | {
-            "clip_norm": bound,
-            "examples_drawn": summed.examples,
-            "examples_dropped": dropped.astype(jnp.float32),
-            "share_clipped": summed.clipped / jnp.maximum(summed.examples, 1),
-        }
-
-    def clipped_sum(
-        self,
-        parameters: Tree,
-        bounds: jax.Array,
-        batch: Batch,
-        key: jax.Array,
-        buffers: Tree = None,
-    ) -> ClippedSum:
-        """Returns Σ ḡ_i over a `batch`, in which padding has `weights` of 0. `buffers` are the
-        model's constants (None: it has none).
-
-        Adding or removing one example changes the sum by at most the norm of `bounds`. Replacing
-        one example changes it by at most twice that norm.
-
-        `key` is that of dropout, and has to be secret. Another example in the batch moves those
-        after it, which then drop other units. If all keys are random, this changes no
-        probabilities.
-        """
-        batch = self.with_keys(batch, key)
-        return sum_over_microbatches(
-            self._clip, (parameters, buffers or {}), batch, bounds, self.microbatches, self.single
-        )
-
-    def clipping(self, rows: int) -> Clipping:
-        """Returns how a step clips a microbatch of so many `rows`, for `excess_influence`."""
-
-        def summed(model: tuple[Tree, Tree], batch: Batch, bounds: jax.Array) -> Tree:
-            return sum_over_microbatches(self._clip, model, batch, bounds, 1, self.single).gradients
-
-        layout = BatchLayout.of(batch_sharding(self.mesh, rows), rows)
-        return Clipping(summed, layout, self.groups.size, self.grid)
-
-    def _clip_function(self, norm_method: NormMethod) -> ClipMicrobatch:
-        # A parameter that is never updated must not use up a part of the clipping norm.
-        fixed = jax.tree.map(operator.or_, self.single.fixed, self._never_updated())
-        if self.grid is not None and norm_method == "ghost":
-            raise UserError(
-                "--algorithm.exact-noise True rounds the gradient of each example, which "
-                "--algorithm.norm-method ghost does not compute: use auto"
-            )
-        gradient = gradient_of_objective(self.single.objective, fixed, self._clipped_apart)
-        return per_example(gradient, self.groups, self.grid, norm_method, self._clipped_apart)
-
-    def _never_updated(self) -> Tree:
-        """Returns the parameters that the optimizer leaves as they are, like `Learner.fixed`."""
-        optimizer, state, lists = self.single.optimizer, self.single.abstract_state, self._lists
-        with suppress(LookupError, ValueError):  # its masks may be written for the stacks
-            if lists.stacks:
-                own = lists.listed(without_shardings(state.parameters))
-                listed = state._replace(
-                    parameters=own, optimizer=jax.eval_shape(optimizer.init, own)
-                )
-                flags = jax.tree.leaves_with_path(never_updated(optimizer, listed))
-                by_name = {lists.names(path)[0]: flag for path, flag in flags}
-                return jax.tree.map_with_path(
-                    lambda p, _: lists.mask(by_name.get, p), state.parameters
-                )
-        return never_updated(optimizer, state)
-
-
-def why_failed(dropped: float, steps: float, expected: float, q: float) -> str | None:
-    """Returns a sentence if so many `steps` have dropped more than 1 % of their `expected` batches.
-    The limit is far above the q·steps draws of one example. ε would not cover a count in it."""
-    if dropped <= steps * max(0.01 * expected, 2 * q) + 20:
-        return None
-    return (
-        "the gradients of many examples are not finite, so the model does not learn from them: "
-        "look for NaN in the data, or for a square root or a logarithm of 0 in the loss"
-    )
+def _never_updated(single: Learner) -> Tree:
+    """Returns the parameters that the optimizer leaves as they are, like `Learner.fixed`."""
+    optimizer, state, lists = single.optimizer, single.abstract_state, single.lists
+    with suppress(LookupError, ValueError):  # its masks may be written for the stacks
+        if lists.stacks:
+            own = lists.listed(without_shardings(state.parameters))
+            listed = state._replace(parameters=own, optimizer=jax.eval_shape(optimizer.init, own))
+            flags = jax.tree.leaves_with_path(never_updated(optimizer, listed))
+            by_name = {lists.names(path)[0]: flag for path, flag in flags}
+            return jax.tree.map_with_path(lambda p, _: lists.mask(by_name.get, p), state.parameters)
+    return never_updated(optimizer, state)
 
 
 def check_separable(single: Learner) -> None:
@@ -585,7 +280,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
         rows, microbatches = padded_batch(plan.most, max(self.microbatch // size, 1), setup.mesh)
         training = AuditableTraining(
             setup,
-            PrivateFunctions(setup.learner(outside=()), mechanism, microbatches, self.norm_method),
+            private_engine(setup.learner(outside=()), mechanism, microbatches, self.norm_method),
             lambda: self.batches_of(setup.data, plan.event, rows, microbatches, keys),
             BatchLayout.of(batch_sharding(setup.mesh, rows // microbatches), rows),
             BatchLayout.of(

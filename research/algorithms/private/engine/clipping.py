@@ -22,11 +22,12 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.functions import zeros_of
+from research.algorithms.local_update import LocalUpdate
 from research.base import Tree
 from research.data.privacy_units import SIZES
-from research.learner import Batch, Learner, Sums
+from research.learner import Batch, Sums
 from research.learner.gradient_average import without_gradients
+from research.learner.stack import zeros_of
 from research.losses import Totals
 from research.losses.loss import divisor
 from research.models.model import Extras
@@ -128,18 +129,17 @@ def sum_over_microbatches(
     batch: Batch,
     bounds: jax.Array,
     microbatches: int,
-    learner: Learner | None = None,
+    single: LocalUpdate,
 ) -> ClippedSum:
     """Returns the clipped sum of the whole `batch`, with the memory of one microbatch at a time.
 
     As in gradient accumulation, the loop is manual over the mesh axis `data`, and the sums are
     reduced once after it. The gradient of an example must not be summed over devices before it is
     clipped. With `check_vma`, `shard_map` would do that silently, because the parameters of the
-    `model` are replicated over `data`. A `learner` may gather them once, by its stage of ZeRO.
+    `model` are replicated over `data`. The `single` model may gather them once, as in ZeRO-2.
     """
-    mesh = jax.sharding.get_abstract_mesh() if learner is None else learner.mesh
-    gathers = learner is not None and learner.zero < 3
-    manual = {"data"} if mesh.shape.get("data", 1) > 1 and not gathers else set()
+    gathers = single.gathers_once
+    manual = {"data"} if single.mesh.shape["data"] > 1 and not gathers else set()
     has_examples = jnp.any(into_microbatches(weights_of_examples(batch), microbatches) > 0, axis=1)
     count = jnp.max(jnp.where(has_examples, jnp.arange(1, microbatches + 1), 0))
 
@@ -164,10 +164,10 @@ def sum_over_microbatches(
         total = on_device(*given, batch)
         return total.gradients, total._replace(gradients=())
 
-    if learner is not None and gathers:
+    if gathers:
         parameters, buffers = model
-        given = (learner.gathered(parameters), buffers), bounds, count
-        gradients, total = scattered_once(of_whole, learner.shards, given, batch)
+        given = (single.gathered(parameters), buffers), bounds, count
+        gradients, total = scattered_once(of_whole, single.shards, given, batch)
         return total._replace(gradients=gradients)
     if not manual:
         return on_device(model, bounds, count, batch)
@@ -180,11 +180,9 @@ def sum_over_microbatches(
     )(model, bounds, count, batch)
 
 
-def gradient_of_objective(
-    objective: Objective, fixed: Tree, lists: StackedLists = NO_LISTS
-) -> GradientOfRow:
+def gradient_of_objective(objective: Objective, fixed: Tree) -> GradientOfRow:
     """Returns the gradient of an example or unit: that of the mean of the `objective` over its
-    targets, times its weight. `fixed` parameters get none, and the layers of `lists` are apart."""
+    targets, times its weight. `fixed` parameters get none."""
 
     def mean_loss(parameters: Tree, buffers: Tree, batch: Batch) -> tuple[jax.Array, Sums]:
         weight = weights_of_examples(batch)[0]
@@ -194,11 +192,7 @@ def gradient_of_objective(
         weighted = jax.tree.map(lambda x: weight * x, metrics)
         return weight * total / divisor(metrics.totals.targets), weighted
 
-    def gradient(model: tuple[Tree, Tree], batch: Batch) -> tuple[Tree, Sums]:
-        gradients, metrics = jax.grad(mean_loss, has_aux=True)(*model, batch)
-        return lists.listed(gradients), metrics
-
-    return gradient
+    return lambda model, batch: jax.grad(mean_loss, has_aux=True)(*model, batch)
 
 
 def _safe_factors(norms: Norms, bounds: jax.Array) -> ClipFactors:

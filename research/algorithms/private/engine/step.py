@@ -1,4 +1,4 @@
-"""DP-SGD around a user's own step, with the clipping, noise, sampler and accountant of runs.
+"""DP-SGD around a user's own step, with the engine, the sampler and the accountant of runs.
 
 A call runs the step twice:
 
@@ -16,22 +16,24 @@ between two starts. So the noise of such a step also depends on a checksum of it
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple, NoReturn
+from typing import NoReturn, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from research.algorithms.around_step import AlgorithmStep, Inputs, State, StepCounter
 from research.algorithms.batching_step import BatchingStep, batch_arguments
-from research.algorithms.functions import with_leading_axis
-from research.algorithms.private.engine.base import PrivateAlgorithm, PrivateGradient
+from research.algorithms.local_update import SHARED
+from research.algorithms.private.engine.base import PrivateAlgorithm
 from research.algorithms.private.engine.clipping import (
     padded_batch,
-    per_example,
-    sum_over_microbatches,
+)
+from research.algorithms.private.engine.mechanism import (
+    FOLLOWS_SUM,
+    Mechanism,
+    PrivateEngine,
+    PrivateState,
 )
 from research.algorithms.private.engine.samples import (
     IndexedExamples,
@@ -40,7 +42,7 @@ from research.algorithms.private.engine.samples import (
     Transform,
     is_source,
 )
-from research.algorithms.step_update import check_one_gradient
+from research.algorithms.proven_update import BesideSample, ProvenUpdate, check_one_gradient
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import SecretInputs
@@ -50,7 +52,6 @@ from research.errors import BudgetReached, RunError, UserError, in_one_line, pla
 from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Sums
 from research.losses import Totals
-from research.losses.loss import mean_loss
 from research.models.model import Extras
 from research.optimizers import SGD
 from research.parallel.jaxprs.rewriting import Note, place_of, with_rewrites
@@ -59,28 +60,20 @@ from research.parallel.library.settings import Settings
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.rewrites.order import RewriteSettings, call_with_passes, rewrites_for
-from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig
-from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax
+from research.parallel.steps.gradient import Differentiate, Objective, by_jax
 from research.parallel.steps.jit import Jit
-from research.privacy import Account, Event, Groups, Ledger, StepKeys, accounting, initial_past
+from research.privacy import (
+    Account,
+    Event,
+    Ledger,
+    StepKeys,
+    accounting,
+)
 from research.privacy.secret_file import load_secret, write_secret
 from research.run_folder.own_loop import OwnLoop
 
 DIGEST_WORDS = 8
-NEVER_EMPTY = 21
-"""The expected number of examples from which less than one sample in 10⁹ is empty."""
-
-
-class Spending(NamedTuple):
-    """The algorithm's own state."""
-
-    step: jax.Array  # [] int32
-    bounds: jax.Array  # [groups] float32: the clipping norms
-    dropped: jax.Array  # [] int32: number of examples so far whose gradient was not finite
-    ledger: Ledger
-    past_noise: Tree  # of the last steps: [bands - 1, ...] like the weights; () with one band
-    examples: Tree  # uint32 [8]: a digest of the data, if their positions decide their batches
 
 
 @dataclass(eq=False)
@@ -89,7 +82,7 @@ class DrawnBatch:
 
     number: int
     """The number of steps that the state must have taken."""
-    _gradient: PrivateGradient = field(repr=False)
+    _mechanism: Mechanism = field(repr=False)
     _draw: Callable[[], Batch] | None = field(repr=False)
 
 
@@ -113,8 +106,17 @@ class PrivateStep(BatchingStep):
             step = Jit(step._function, step._stated, options, step._devices)
         super().__init__(step, algorithm, copies=1)
         self._algorithm = algorithm
-        self._gradient: PrivateGradient | None = None
+        # Only `batches` knows the sampling and the noise. The state depends on neither.
+        self._mechanism = Mechanism(
+            event=Event(1.0, 1.0),
+            expected=1.0,
+            clip_norm=algorithm.clip_norm,
+            keys=StepKeys.of(None, algorithm.seed),
+            clip_by_layer=algorithm.clip_by_layer,
+            bands=algorithm.num_bands(),
+        )
         """The clipping and the noise of the latest `batches`."""
+        self._microbatches = 1
         self._data: tuple[Source, int] | None = None
         """Their examples, and their number of steps."""
         self._digest: Tree = np.zeros(DIGEST_WORDS, np.uint32) if algorithm.uses_cycle else ()
@@ -125,27 +127,28 @@ class PrivateStep(BatchingStep):
         """Whether the latest batch is one after which the host waits for the dropped examples."""
         self._counter = StepCounter()
 
-    def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
+    def _new_engine(self, local: LocalStep) -> PrivateEngine[ProvenUpdate]:
         algorithm = self._algorithm
         algorithm.check(MeshConfig(**local.mesh.shape), SGD(), local.rows)
         _prove_privacy(local)
         local.check_gradients()
         if not self._step._of_shard.independent_examples:
             _check_examples_are_apart(local)
-        groups = Groups.of(local.weights.numbers, algorithm.clip_by_layer)
-        bounds = jnp.asarray(groups.bounds(algorithm.clip_norm))
-        zero = jnp.zeros((), jnp.int32)
-        past_noise = initial_past(local.weights.of(arrays), algorithm.num_bands())
-        examples = jnp.zeros(DIGEST_WORDS, jnp.uint32) if algorithm.uses_cycle else ()
-        return State(arrays, Spending(zero, bounds, zero, accounting.empty(), past_noise, examples))
+        single = ProvenUpdate(local)
+        plain = local.on_one_device()
+        settings = self._step._of_shard.settings_on(plain.mesh)
+        of_example = partial(_gradient_of_example, single, plain, settings)
+        return PrivateEngine(
+            single, self._mechanism, self._microbatches, of_example, algorithm.norm_method
+        )
 
-    def _shardings(self, local: LocalStep, shapes: State) -> State:
-        whole = NamedSharding(local.mesh, P())
-        own: Spending = jax.tree.map(lambda _: whole, shapes.algorithm)
-        if own.past_noise:
-            of_weights = local.weights.of(local.state_shardings)
-            own = own._replace(past_noise=jax.tree.map(with_leading_axis, of_weights))
-        return State(local.state_shardings, own)
+    def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
+        arrays, own = super()._start(local, arrays)
+        return State(arrays, own._replace(examples=jax.tree.map(jnp.zeros_like, self._digest)))
+
+    def _shardings(self, local: LocalStep) -> State:
+        arrays, own = super()._shardings(local)
+        return State(arrays, own._replace(examples=jax.tree.map(lambda _: own.step, self._digest)))
 
     def batches(
         self,
@@ -180,15 +183,17 @@ class PrivateStep(BatchingStep):
             BudgetReached: from the iterator, before the step that would exceed the budget.
         """
         algorithm = self._algorithm
-        own: Spending = self._whole(state).algorithm
+        own: PrivateState = self._whole(state).algorithm
         self._violations = self._privacy_violations(algorithm.seed, public_weights, accept)
         if algorithm.uses_cycle:
             data = self._with_fixed_positions(own, data)
         source = self._source_of(data, transform)
         self._data = source, steps
-        sampler, gradient = self._plan(source, steps)
+        sampler = self._plan(source, steps)
+        engine = self._private_engine
+        mechanism = self._mechanism
 
-        event = gradient.mechanism.event
+        event = mechanism.event
         account = Account(algorithm.budget, event, lambda own: own.ledger, _with_ledger)
         first = int(own.step)
         with spelled_as_arguments():
@@ -199,13 +204,13 @@ class PrivateStep(BatchingStep):
         def draw(step: int) -> Batch:
             for loop in OwnLoop.open_loops:
                 loop.keep_private()
-            self._use_stored_key(gradient.mechanism.keys, event)
+            self._use_stored_key(mechanism.keys, event)
             self._is_checked = step + 1 == last or step.bit_count() == 1
-            return _batch_of(step, samples, gradient)
+            return _batch_of(step, samples, engine)
 
         def drawn() -> Iterator[Tree]:
             for step in range(first, last):
-                batch = DrawnBatch(step, gradient, partial(draw, step))
+                batch = DrawnBatch(step, mechanism, partial(draw, step))
                 yield batch if copies == 1 else (batch,) * copies
             if last < steps:
                 raise BudgetReached(
@@ -244,7 +249,7 @@ class PrivateStep(BatchingStep):
         rows = RowsOf(structure, [arrays[str(number)] for number in sorted(local.batch_axes)])
         return IndexedExamples(rows, transform, stacked)
 
-    def _with_fixed_positions(self, own: Spending, data: tuple[Tree, ...]) -> tuple[Tree, ...]:
+    def _with_fixed_positions(self, own: PrivateState, data: tuple[Tree, ...]) -> tuple[Tree, ...]:
         """Returns a copy of the `data`, which the loop cannot shuffle in place. Raises UserError
         unless the earlier steps had these examples, in the same order."""
         if len(data) == 1 and is_source(data[0]):
@@ -264,18 +269,22 @@ class PrivateStep(BatchingStep):
         self._digest = digest
         return data
 
-    def _plan(self, source: Source, steps: int) -> tuple[PoissonBatches, PrivateGradient]:
+    def _plan(self, source: Source, steps: int) -> PoissonBatches:
         """Chooses the sampling and the noise of the next batches."""
         algorithm = self._algorithm
         local = self._first
         plan = algorithm.plan_for(algorithm.budget, len(source), local.rows, steps)
         keys = StepKeys.of(None, algorithm.seed)
-        rows, microbatches = padded_batch(plan.most, algorithm.microbatch, local.mesh)
-        mechanism = algorithm.mechanism(plan, keys)
-        self._gradient = PrivateGradient(mechanism, microbatches, _shards(local))
+        rows, self._microbatches = padded_batch(plan.most, algorithm.microbatch, local.mesh)
+        self._mechanism = algorithm.mechanism(plan, keys)
         self._has_stored_key = False
-        self._programs.cache_clear()  # they have the noise of earlier batches
-        return algorithm.batches(source, plan.event, rows, microbatches, keys), self._gradient
+        self._engine.cache_clear()  # engines and programs have the noise of earlier batches
+        self._programs.cache_clear()
+        return algorithm.batches(source, plan.event, rows, self._microbatches, keys)
+
+    @property
+    def _private_engine(self) -> PrivateEngine[ProvenUpdate]:
+        return cast(PrivateEngine[ProvenUpdate], self._engine(self._first))
 
     def _call_on_devices(
         self, devices: Sequence[jax.Device], arguments: tuple[Tree, ...]
@@ -285,9 +294,9 @@ class PrivateStep(BatchingStep):
         assert isinstance(moved, PrivateStep)
         if self._data is None:
             return moved, arguments
-        sampler, gradient = moved._plan(*self._data)
-        samples = Samples(sampler, moved._first.rows, last=1)
-        batch = DrawnBatch(0, gradient, partial(_batch_of, 0, samples, gradient))
+        samples = Samples(moved._plan(*self._data), moved._first.rows, last=1)
+        draw = partial(_batch_of, 0, samples, moved._private_engine)
+        batch = DrawnBatch(0, moved._mechanism, draw)
         return moved, tuple(batch if isinstance(x, DrawnBatch) else x for x in arguments)
 
     def _use_stored_key(self, keys: StepKeys, event: Event) -> None:
@@ -304,7 +313,7 @@ class PrivateStep(BatchingStep):
 
     def _inputs(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> tuple[LocalStep, Inputs]:
         local, shared, (batch, *copies) = self._beside_batch(others, named)
-        is_ours = isinstance(batch, DrawnBatch) and batch._gradient is self._gradient
+        is_ours = isinstance(batch, DrawnBatch) and batch._mechanism is self._mechanism
         if not is_ours or batch._draw is None or any(each is not batch for each in copies):
             raise UserError(
                 "ε holds only for batches that the step has drawn, each used once: write "
@@ -323,60 +332,29 @@ class PrivateStep(BatchingStep):
             )
         batch._draw = None  # two steps with one noise reveal their difference
         # The two sums of `check` differ by rounding, and must get the same noise.
-        inputs.batch["is_repeatable"] = np.uint32(self._has_stored_key)
+        inputs.batch["sample"][FOLLOWS_SUM] = np.uint32(self._has_stored_key)
         return inputs
 
-    def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
-        _prove_privacy(local)
-        drawn = self._gradient
-        assert drawn is not None
-        # The reference of `check` has another mesh, and must draw the same noise.
-        gradient = PrivateGradient(drawn.mechanism, drawn.microbatches, _shards(local))
-        own: Spending = state.algorithm
-        plain = local.on_one_device()
-        is_adaptive = gradient.mechanism.quantile is not None
-        bounds = own.bounds if is_adaptive else jnp.asarray(gradient._stated_bounds())
-
-        sample, secrets = gradient.split_secrets(inputs.batch["sample"])
-        settings = self._step._of_shard.settings_on(plain.mesh)
-        of_example = partial(_gradient_of_example, plain, settings)
-        clip = per_example(of_example, gradient.groups, gradient.grid, self._algorithm.norm_method)
-        model = state.arrays, inputs.shared
-        sample = gradient.with_keys(sample, secrets.dropout)
-        summed = sum_over_microbatches(clip, model, sample, bounds, gradient.microbatches)
-        checksum = inputs.batch["is_repeatable"] * _checksum(
-            (summed.gradients, summed.within, bounds)
-        )
-        secrets = secrets._replace(noise=secrets.noise ^ checksum)
-        noisy, bounds, past_noise = gradient.release(summed, bounds, own.past_noise, secrets)
-
-        def with_noisy_gradient(objective: Objective, weights: Tree, usual: Differentiate) -> Tree:
-            with DIFFERENTIATE(None):
-                of_shown, aux = objective(weights)
-            is_sum = any(loss.power == 1 for loss in local.results.losses)
-            loss = mean_loss(summed.metrics.totals) * (local.rows if is_sum else 1)
-            loss = loss.astype(of_shown.dtype)
-            if local.rows < NEVER_EMPTY:  # otherwise XLA can leave out this forward pass
-                loss = jnp.where(summed.examples > 0, loss, of_shown)
-            return (loss, aux), local.to_cut(noisy, jax.tree.map(jnp.zeros_like, weights), weights)
-
+    def _engine_batch(self, local: LocalStep, inputs: Inputs) -> Batch:
         shown = {number: inputs.batch["shown"][str(number)] for number in local.batch_axes}
-        inputs_of_step = local.inputs_with(inputs.shared, shown)
-        arrays, outputs = plain.run(state.arrays, inputs_of_step, with_noisy_gradient)
-        dropped = own.dropped + summed.dropped.astype(jnp.int32)
-        ledger = accounting.add_event(own.ledger, gradient.mechanism.event)
-        after = Spending(own.step + 1, bounds, dropped, ledger, past_noise, inputs.event)
-        return State(arrays, after), outputs
+        return inputs.batch["sample"] | {SHARED: BesideSample(inputs.shared, shown)}
+
+    def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
+        own: PrivateState = state.algorithm._replace(examples=inputs.event)
+        if self._mechanism.quantile is None:  # a restored state may have another clipping norm
+            own = own._replace(bounds=jnp.asarray(self._private_engine.stated_bounds()))
+        return super()._advance(local, state._replace(algorithm=own), inputs)
 
     def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
-        own: Spending = state.algorithm
+        own: PrivateState = state.algorithm
         self._counter.advance(own.step)
-        gradient = self._gradient if self._is_checked else None
-        if gradient and (reason := gradient.why_failed(int(own.dropped), int(own.step))):
+        if not self._is_checked:
+            return
+        if reason := self._private_engine.why_failed(int(own.dropped), int(own.step)):
             raise RunError(reason)
 
     def _metrics(self, state: State) -> dict[str, Tree]:
-        own: Spending = state.algorithm
+        own: PrivateState = state.algorithm
         delta = self._algorithm.delta
         return {
             "epsilon": accounting.epsilon_of(
@@ -389,28 +367,13 @@ class PrivateStep(BatchingStep):
         }
 
 
-def _batch_of(step: int, samples: Samples, gradient: PrivateGradient) -> Batch:
+def _batch_of(step: int, samples: Samples, engine: PrivateEngine[ProvenUpdate]) -> Batch:
     batch = samples.of_step(step)
-    sample = batch["sample"] | gradient.extra_inputs(step)
-    return batch | {"sample": sample, "is_repeatable": np.uint32(0)}
+    sample = batch["sample"] | engine.extra_inputs(step) | {FOLLOWS_SUM: np.uint32(0)}
+    return batch | {"sample": sample}
 
 
-def _shards(local: LocalStep) -> Tree:
-    shardings = [NamedSharding(local.mesh, sharding.spec) for sharding in local.state_shardings]
-    return local.weights.of(abstract(local.state_shapes, shardings))
-
-
-def _checksum(tree: Tree) -> jax.Array:
-    """Returns the sum of a hash of each number, uint32 []. It is the same in any order."""
-    total = jnp.uint32(0)
-    for leaf in jax.tree.leaves(tree):
-        bits = leaf.astype(jnp.float32).view(jnp.uint32)
-        bits = (bits ^ bits >> 16) * np.uint32(0x85EBCA6B)  # two flipped signs must not cancel
-        total += jnp.sum(bits ^ bits >> 13, dtype=jnp.uint32)
-    return total
-
-
-def _with_ledger(own: Spending, ledger: Ledger) -> Spending:
+def _with_ledger(own: PrivateState, ledger: Ledger) -> PrivateState:
     return own._replace(ledger=ledger)
 
 
@@ -443,10 +406,15 @@ class _ReachedLoss(BaseException):
 
 
 def _gradient_of_example(
-    local: LocalStep, settings: Settings, model: tuple[Tree, Tree], batch: Batch
+    single: ProvenUpdate,
+    local: LocalStep,
+    settings: Settings,
+    model: tuple[Tree, Tree],
+    batch: Batch,
 ) -> tuple[Tree, Sums]:
     """Is the `GradientOfRow` of a step: the one that it asks for, if it gets a single example."""
-    arrays, shared = model
+    weights, (state, shared) = model
+    arrays = single.arrays_of(state._replace(parameters=weights), with_views=False)
     example = {number: batch[str(number)] for number in local.batch_axes}
     policy = REMAT_POLICIES.get(first_policy(settings.remat))
 

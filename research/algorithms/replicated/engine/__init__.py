@@ -1,1 +1,1 @@
-"""The machinery of replicated algorithms: base classes, exchange rules and compiled functions."""
+"""The machinery of replicated algorithms: base classes, exchange rules and the replicas' step."""

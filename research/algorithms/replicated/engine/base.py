@@ -1,7 +1,7 @@
 """Base classes of algorithms that train several replicas of a model.
 
 Each replica is a complete model and trains on its part of the batch. The method `rule` of a
-subclass defines how replicas exchange gradients and parameters. `functions.py` compiles it.
+subclass defines how replicas exchange gradients and parameters. `replicas.py` runs it.
 
 **Local clipping** moves the optimizer's gradient clipping in front of an exchange. An exchange with
 error feedback delivers the gradients of many steps at once, and then forgets them. Clipping its
@@ -23,7 +23,7 @@ import optax
 from research.aggregation.attacks import UpdateAttack
 from research.aggregation.robust import PlainMean, RobustRule, combine_gathered
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.replicated.engine.functions import ReplicatedFunctions
+from research.algorithms.replicated.engine.replicas import ReplicaEngine
 from research.algorithms.replicated.engine.rule import Rule, on_part
 from research.algorithms.replicated.engine.step import ReplicatedStep
 from research.algorithms.sent_part import SentPart
@@ -118,17 +118,10 @@ class ReplicatedAlgorithm(Algorithm):
             rule = on_part(rule, SentPart.of(single))
         if clips:
             rule = _with_local_clipping(setup, rule, single)
-        functions = ReplicatedFunctions(
-            single,
-            rule,
-            count,
-            "vmap" if self.schedule == "vmap" else "scan",
-            self.drops_replicas(),
-            replicas.describe,
-        )
+        engine = ReplicaEngine(single, rule, replicas, self._schedule, self.drops_replicas())
         if not isinstance(self.partition, Partition):
-            return on_shared_batches(setup, functions, replicas.per_device)
-        training = on_shared_batches(setup, functions, replicas.per_device, PartitionedTraining)
+            return on_shared_batches(setup, engine, replicas.per_device)
+        training = on_shared_batches(setup, engine, replicas.per_device, PartitionedTraining)
         cast(PartitionedTraining, training).partition = self.partition
         return training
 
@@ -140,8 +133,12 @@ class ReplicatedAlgorithm(Algorithm):
             )
         if type(self).build is not ReplicatedAlgorithm.build:  # that may change the training
             super().around(step)
-        schedule: Schedule = "vmap" if self.schedule == "vmap" else "scan"
-        return ReplicatedStep(step, self, self.rule, schedule, self.drops_replicas())
+        return ReplicatedStep(step, self, self.rule, self._schedule, self.drops_replicas())
+
+    @property
+    def _schedule(self) -> Schedule:
+        """The schedule, or scan until `auto` has been resolved."""
+        return "vmap" if self.schedule == "vmap" else "scan"
 
     def _sends_everything(self) -> bool:
         return False
@@ -211,7 +208,7 @@ class PartitionedTraining(Training):
     def batches(self) -> ReplicaBatches:
         data = federate(self.data, self.partition)
         sizes = self.layouts.map(lambda layout: layout.count)
-        count = self.functions.copies or 1
+        count = self.engine.copies or 1
         return ReplicaBatches(data.train, sizes, self.setup.seed, data.train_clients, count)
 
     def summary(self) -> str:

@@ -1,4 +1,4 @@
-"""Replicas around a user's own step, with the rules and the `shard_map` that runs have.
+"""Replicas around a user's own step, with the engine that runs have.
 
 Each replica runs the whole step on its consecutive rows, and the rule then exchanges the trained
 weights. A rule that exchanges gradients does so within the step, at `research.value_and_grad`.
@@ -12,46 +12,29 @@ from typing import NamedTuple, NoReturn, cast
 import jax
 import jax.numpy as jnp
 import optax
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Algorithm
 from research.algorithms.around_step import AlgorithmStep, CheckedBatches, Inputs, State
 from research.algorithms.integer_state import mean_of_rows
-from research.algorithms.replicated.engine.functions import (
-    Exchanges,
-    Replica,
-    like_parameters,
-    rule_metrics,
-    step_on_devices,
-)
-from research.algorithms.replicated.engine.rule import Rule, unchanged, with_dtypes_of
+from research.algorithms.proven_update import ProvenUpdate, arrays_in, is_schedule
+from research.algorithms.replicated.engine.replicas import Replica, ReplicaEngine, ReplicatedState
+from research.algorithms.replicated.engine.rule import Rule, unchanged
 from research.algorithms.setup import Setup
-from research.algorithms.step_update import (
-    arrays_in,
-    is_schedule,
-    key_of_step,
-    model_in,
-    with_model,
-    with_other_updates,
-)
 from research.base import Tree
-from research.communication import Replicas, StepContext
+from research.communication import Replicas
 from research.communication.collective import DEVICE, leaves_by_name
 from research.errors import UserError
 from research.hosts.system.device_memory import fetched
-from research.learner import TrainState
 from research.learner.stack import (
     Schedule,
     check_divides,
     replica_at,
-    stack_copies,
     stacked_sharding,
 )
 from research.parallel.layer_stacks.find import outer_layers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.losses.trees import names_of
-from research.parallel.local_steps.local_step import LocalStep, OnGradients
+from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.steps.jit import Jit
 
@@ -105,69 +88,45 @@ class ReplicatedStep(AlgorithmStep):
         changes_weights = rule.on_parameters is not unchanged or rule.on_updates is not unchanged
         return local.with_copies if changes_weights else local
 
-    def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
+    def _new_engine(self, local: LocalStep) -> ReplicaEngine[ProvenUpdate]:
         rule, replicas = self._rule(local)
-        rule_state = rule.init(local.weights.of(arrays))
-        if rule.on_gradients is not unchanged:
-            local.check_gradients()
-        remembers = self._drops or jax.tree.leaves(rule_state)
-        is_repeated = len(local.cuts) > 1 or not local.cuts[0].runs_once
-        if rule.on_gradients is not unchanged and remembers and is_repeated:
+        engine = ReplicaEngine(ProvenUpdate(local), rule, replicas, self._schedule, self._drops)
+        if rule.on_gradients is unchanged:
+            return engine
+        local.check_gradients()
+        remembers = self._drops or jax.tree.leaves(engine.shardings.replicas.exchange)
+        if remembers and (len(local.cuts) > 1 or not local.cuts[0].runs_once):
             raise UserError(
                 f"{self._method} exchanges one gradient in a step, but this step has several, or "
                 "one in a loop, a branch or a `jit`: use a plain mean, or an algorithm like DiLoCo"
             ).at(local.cuts[-1].place)
-        copies = jax.vmap(partial(local.state_with_keys, arrays))(jnp.arange(replicas.count))
-        zero = jnp.zeros((), jnp.int32)
-        return State(copies, Exchanged(zero, *stack_copies((rule_state, zero), replicas.count)))
+        return engine
 
-    def _shardings(self, local: LocalStep, shapes: State) -> State:
-        whole: Tree = NamedSharding(local.mesh, P())
-        placed = TrainState(whole, local.weights.of(local.state_shardings), (), ())
-        of_rule = like_parameters(shapes.algorithm.rule, local.weights.of(shapes.arrays), placed)
-        own = Exchanged(whole, of_rule, cast(jax.Array, stacked_sharding(whole)))
-        return State([*map(stacked_sharding, local.state_shardings)], own)
+    # The state ------------------------------------------------------------------------------------
 
-    # A step -------------------------------------------------------------------------------------
+    def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
+        copies = jax.vmap(partial(local.state_with_keys, arrays))(jnp.arange(self._count))
+        return super()._start(local, arrays)._replace(arrays=copies)
 
-    def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
-        rule, replicas = self._rule(local)
+    def _shardings(self, local: LocalStep) -> State:
+        arrays, own = super()._shardings(local)
+        return State([*map(stacked_sharding, arrays)], own)
+
+    def _without_model(self, local: LocalStep, whole: ReplicatedState) -> Exchanged:
+        return Exchanged(whole.step, whole.replicas.exchange, whole.replicas.dropped)
+
+    def _with_model(self, local: LocalStep, state: State) -> ReplicatedState:
         own: Exchanged = state.algorithm
-        batch = local.rows_first(inputs.batch)
+        _, *model = self._engine(local).single.model_in(own.step, state.arrays)
+        return ReplicatedState(own.step, Replica._make([*model, own.rule, own.dropped]))
 
-        def train(common: Tree, number: jax.Array, replica: Tree, part: Tree) -> Tree:
-            _, shared = common
-            arrays, *_ = replica
-            if rule.on_gradients is not unchanged:  # the step itself communicates
-                return part
-            return self._of_replica(local, arrays, local.inputs_with(shared, part, number))
-
-        (arrays, rule_state, dropped, outputs), _ = step_on_devices(
-            replicas,
-            self._schedule,
-            train,
-            partial(self._communicate, local),
-            (own.step, inputs.shared),
-            (state.arrays, own.rule, own.dropped),
-            batch,
-        )
+    def _state_after(self, local: LocalStep, before: State, whole: ReplicatedState) -> State:
+        after = self._engine(local).single.arrays_of(whole.replicas.model(whole.step))
         changed = {*local.roles.changed}
-        arrays = [arrays[n] if n in changed else state.arrays[n] for n in local.roles.state]
-        if replicas.count == 1:
-            outputs = [rows[0] for rows in outputs]
-        else:
-            whole = [*state.arrays, *(inputs.batch.get(n, x) for n, x in enumerate(inputs.shared))]
-            outputs = local.results.of_whole_batch(outputs, whole, alive=dropped == own.dropped)
-        return State(arrays, Exchanged(own.step + 1, rule_state, dropped)), outputs
+        arrays = [after[n] if n in changed else before.arrays[n] for n in local.roles.state]
+        return State(arrays, self._without_model(local, whole))
 
-    def _of_replica(
-        self, local: LocalStep, arrays: Tree, inputs: Tree, on_gradients: OnGradients | None = None
-    ) -> tuple[list[jax.Array], list[jax.Array]]:
-        """Returns a replica's new state, and all that the results of the whole batch need."""
-        after, outputs = local(arrays, inputs, on_gradients)
-        if self._count > 1:
-            outputs += local.results.ingredients([*arrays, *inputs])
-        return after, outputs
+    # Batches --------------------------------------------------------------------------------------
 
     def _may_skip_padding(self, local: LocalStep) -> bool:
         rule, replicas = self._rule(local)
@@ -184,39 +143,6 @@ class ReplicatedStep(AlgorithmStep):
         for number, rows in local.rows_first(inputs.batch).items():
             batches[number] = rows.reshape(self._count, -1, *rows.shape[1:])
         return CheckedBatches(replica_at(state.arrays, 0), batches)
-
-    def _communicate(
-        self, local: LocalStep, common: Tree, number: jax.Array, replica: Tree, result: Tree
-    ) -> tuple[Tree, Tree]:
-        """Returns one replica after its exchange with the others, with the outputs of its step."""
-        step, shared = common
-        arrays, rule_state, dropped = replica
-        rule, replicas = self._rule(local)
-        specs = tuple(x.spec for x in jax.tree.leaves(local.weights.of(local.state_shardings)))
-        context = StepContext(replicas, step, number, key_of_step(step), specs=specs)
-        exchanges = Exchanges(rule, rule_state, context, self._drops)
-
-        def on_gradients(gradients: Tree, weights: Tree) -> Tree:
-            exchanges.screen(gradients)
-            return exchanges.on_gradients(gradients)
-
-        if rule.on_gradients is unchanged:
-            after, outputs = result
-            exchanges.screen(local.weights.of(after))
-        else:
-            inputs = local.inputs_with(shared, result, number)
-            after, outputs = self._of_replica(local, arrays, inputs, on_gradients)
-
-        model = model_in(local, step, arrays)
-        before = Replica(model.parameters, model.buffers, model.optimizer, rule_state, dropped)
-        stepped = model_in(local, step, after)
-        if rule.on_updates is not unchanged:
-            stepped = with_other_updates(model, stepped, exchanges.on_updates)
-        new = exchanges.finish(before, stepped)
-
-        exchanged = TrainState(step, new.parameters, new.buffers, new.optimizer)
-        after = with_model(local, with_dtypes_of(model, exchanged), after)
-        return (after, with_dtypes_of(rule_state, new.exchange), new.dropped, outputs), ()
 
     # Results ------------------------------------------------------------------------------------
 
@@ -239,17 +165,8 @@ class ReplicatedStep(AlgorithmStep):
         return jax.vmap(function)
 
     def _metrics(self, state: State) -> dict[str, Tree]:
-        local = self._first
-        own: Exchanged = state.algorithm
-        rule, replicas = self._rule(local)
-        shapes = local.weights.of(local.state_shapes)
-        alone = Replicas(replicas.count, describe=replicas.describe)
-        weights = local.weights.of(state.arrays)
-        messages = rule.scheduled_messages(shapes, alone)
-        metrics = rule_metrics(rule, messages, int(own.step), weights, own.rule)
-        if self._drops:
-            metrics["replicas_dropped"] = jnp.sum(own.dropped)
-        return metrics
+        dropped = {"replicas_dropped": jnp.sum(state.algorithm.dropped)} if self._drops else {}
+        return super()._metrics(state) | dropped
 
 
 def _layers_by_name(local: LocalStep) -> dict[str, Parameter]:

@@ -19,7 +19,7 @@ import jax
 
 from research.aggregation.secure import MIN_CLIENTS
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
-from research.algorithms.federated.engine.functions import FederatedTraining
+from research.algorithms.federated.engine.training import FederatedTraining
 from research.base.file_status import exists
 from research.base.private_folders import write_private
 from research.base.risks import accepting
@@ -304,7 +304,7 @@ def _only_evaluate(
     training = DeployedTraining(setup.training, sites, run.path, round_seconds)
     training.gets_losses = False
     with jax.set_mesh(setup.mesh):
-        state = started(training.functions, folder.path, experiment)
+        state = started(training, folder.path, experiment)
     _evaluate(training, run, state, folder.sites, site_targets(experiment.data))
     _finish(folder, experiment, state, None)
 

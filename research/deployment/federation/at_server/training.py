@@ -23,16 +23,13 @@ import numpy as np
 
 from research.aggregation.groups import assign_groups
 from research.aggregation.stages import AggregationContext
+from research.algorithms.engine import State
 from research.algorithms.federated.engine.aggregation import SeparateUpdates, num_client_stages
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
-from research.algorithms.federated.engine.functions import (
-    ClientSums,
-    FederatedFunctions,
-    FederatedTraining,
-)
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.round import ClientResults, FederatedState, UpdateSums
-from research.algorithms.functions import State
+from research.algorithms.federated.engine.run_round import RoundOfRun
+from research.algorithms.federated.engine.training import ClientSums, FederatedTraining
 from research.base.file_status import exists
 from research.data import Source
 from research.data.federated.cohorts import EMPTY
@@ -163,9 +160,9 @@ MAX_FAILED = 10
 """Number of rounds in a row that may have no effect, before the server gives up."""
 
 
-def sent_to_sites(functions: FederatedFunctions, state: FederatedState) -> FederatedState:
+def sent_to_sites(engine: RoundOfRun, state: FederatedState) -> FederatedState:
     """Returns the part of the server's state that a client needs."""
-    stages = functions.aggregation.stages
+    stages = engine.aggregation.stages
     names = {stage.name for stage in stages[: num_client_stages(stages)]}
     return state._replace(
         optimizer=(),
@@ -199,13 +196,13 @@ class DeployedTraining(FederatedTraining):
         """Replaces the clients of the `simulated` training by `sites`. `folder` is that of the run.
         A round waits at least `round_seconds` for late sites. `secure` adds up the updates, if the
         algorithm has a secure sum."""
-        super().__init__(simulated.algorithm, simulated.setup, simulated.functions)
+        super().__init__(simulated.algorithm, simulated.setup, simulated.engine)
         self.account, self.deterministic = simulated.account, simulated.deterministic
         self._sites, self._folder, self._round_seconds = sites, folder, round_seconds
         self._secure, self._secure_stage = secure, secure_stage(simulated.algorithm)
         self._is_wide = self._secure_stage is not None and self._secure_stage.codec is None
         self._rounds: Rounds | None = None
-        self._sent = self.functions.round.sent
+        self._sent = self.engine.sent
 
         self.empty_scores: dict[str, np.ndarray] = {}
         """The `score_sums` of no example, with the shapes that sites may send ({}: none count)."""
@@ -221,16 +218,16 @@ class DeployedTraining(FederatedTraining):
             self.account = None
         self._repeats_rounds = self._secure_stage is None and not self._sites_add_noise
         # Real sites may be absent for many rounds.
-        self.functions.stop_reason = self.functions.lack_of_answers  # type: ignore[method-assign]
+        self.engine.stop_reason = self.engine.lack_of_answers  # type: ignore[method-assign]
         if not self._repeats_rounds:  # a round that fails is one round less, and not the end
-            self.functions.stop_reason = lambda metrics: None  # type: ignore[method-assign]
+            self.engine.stop_reason = lambda metrics: None  # type: ignore[method-assign]
 
     def feed(self, start: int) -> Iterator[dict[str, Any]]:
         """Yields the clients of every round from `start` on."""
         self._rounds = Rounds(self._folder, start)
         for step in range(start, self.setup.steps):
             clients = self.batches.sampled_clients(step).astype(np.int32)
-            inputs = self.functions.extra_inputs(step) if self.account else {}  # the noise's key
+            inputs = self.engine.extra_inputs(step) if self.account else {}  # the noise's key
             yield {"step": np.int32(step), "client": self._without_revoked(clients, step)} | inputs
 
     def _without_revoked(self, clients: np.ndarray, step: int) -> np.ndarray:
@@ -251,12 +248,10 @@ class DeployedTraining(FederatedTraining):
         # The server calls no model, and a program of the model would load the weights of its base.
         jit = (
             jax.jit
-            if jax.tree.leaves(self.functions.single.frozen.abstract)
-            else self.functions.jit
+            if jax.tree.leaves(self.engine.single.frozen.abstract)
+            else self.engine.single.jit
         )
-        self._run_server = jit(
-            self.functions.run_server, donate_argnums=0, compiler_options=options
-        )
+        self._run_server = jit(self.engine.run_server, donate_argnums=0, compiler_options=options)
         return self._step
 
     def program_text(self, step: int = 0) -> str:
@@ -267,11 +262,11 @@ class DeployedTraining(FederatedTraining):
         step, clients, rounds = int(batch["step"]), batch["client"], self._rounds
         assert rounds is not None, "feed comes first"
         if step == 0 and exists(self._folder.parent / START):
-            first = started(self.functions, self._folder.parent)
+            first = started(self, self._folder.parent)
             state = first._replace(stages=state.stages)  # the ledger has begun
         if not self._repeats_rounds:
             return self._step_once(state, step, clients, rounds)
-        answers = self._ask_for_updates(state, step, clients, self.functions.population.min_clients)
+        answers = self._ask_for_updates(state, step, clients, self.engine.population.min_clients)
         results = self._combine(clients, answers)
         rounds.add({site: answer.digest for site, answer in answers.items()})
         return jax.block_until_ready(self._apply(state, clients, results, batch.get(KEY)))
@@ -305,7 +300,7 @@ class DeployedTraining(FederatedTraining):
     ) -> dict[int, SiteMessage]:
         """Returns a question to each site. The model is in a file, where slow sites can keep it."""
         rounds = self._rounds or Rounds(self._folder, self.setup.steps)
-        whole = sent_to_sites(self.functions, state)
+        whole = sent_to_sites(self.engine, state)
 
         @cache
         def arrays(only_trained: bool) -> Mapping[str, np.ndarray]:
@@ -357,7 +352,7 @@ class DeployedTraining(FederatedTraining):
             results = results._replace(separate=separate)
         state, metrics = self._apply(state, clients, results)
         values = {name: float(value) for name, value in metrics.items()}
-        reason = self.functions.lack_of_answers(values)
+        reason = self.engine.lack_of_answers(values)
         digests = {int(site): digest for site, digest in entry.metadata["digests"].items()}
         rounds.add({} if reason else digests)
         self._failed = self._failed + is_new if reason else 0
@@ -379,7 +374,7 @@ class DeployedTraining(FederatedTraining):
     def _new_entry(self, state: State, step: int, clients: np.ndarray) -> SiteMessage:
         """Asks the sites for a round, and returns its entry after the journal has it."""
         stage = self._secure_stage
-        needed = max(self.functions.population.min_clients, stage.minimum if stage else 1)
+        needed = max(self.engine.population.min_clients, stage.minimum if stage else 1)
         if (count := len(self._sites.names) - len(self._sites.revoked)) < needed:
             raise RunError(
                 f"a round needs {needed} sites, and only {count} are not revoked: use "
@@ -405,7 +400,7 @@ class DeployedTraining(FederatedTraining):
         """Returns the sum of each group by one of its rows, and the answers that are in them."""
         stage, secure = self._secure_stage, self._secure
         assert stage is not None and secure is not None
-        key = self.functions.aggregation.key(step, stage.number)
+        key = self.engine.aggregation.key(step, stage.number)
         context = AggregationContext(jnp.int32(step), key, clients=jnp.asarray(clients))
         groups = np.asarray(assign_groups(context, stage.groups))
         totals: dict[int, np.ndarray] = {}

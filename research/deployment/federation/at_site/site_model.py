@@ -20,13 +20,10 @@ import numpy as np
 from research.aggregation import Clip
 from research.algorithms.federated.engine.base import FederatedAlgorithm
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy, without_count
-from research.algorithms.federated.engine.functions import (
-    FederatedFunctions,
-    FederatedTraining,
-    split_client_info,
-)
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
-from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.algorithms.federated.engine.run_round import RoundOfRun, split_client_info
+from research.algorithms.federated.engine.training import FederatedTraining
+from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.base import Tree
 from research.base.private_folders import write_private
 from research.data import Dataset
@@ -89,21 +86,21 @@ def _of_one_site(algorithm: FederatedAlgorithm) -> FederatedAlgorithm:
     return replace(algorithm, **settings)
 
 
-class SiteFunctions(FederatedFunctions):
-    """Functions whose state has a single client: the site."""
+class SiteRound(RoundOfRun):
+    """A round whose state has a single client: the site."""
 
     @property
     def num_client_states(self) -> int:
         return 1
 
-    def _load(self, state: FederatedState, info: Batch) -> Tree:
+    def load(self, state: FederatedState, info: Batch) -> Tree:
         return state.clients
 
     def personal_model(self, state: FederatedState, batch: Batch) -> tuple[Tree, Tree, jax.Array]:
         """Returns the parameters and buffers of the site's own model, and the number of rounds."""
         info, examples = split_client_info(batch)
-        client = self.round.client(state, *replica_at((info, state.clients, examples), 0))
-        client = self.round.personalized(client)
+        client = self.client(state, *replica_at((info, state.clients, examples), 0))
+        client = self.personalized(client)
         return client.parameters, client.buffers, state.step
 
 
@@ -133,10 +130,10 @@ class SiteModel:
         setup = RunSetup(replace(experiment, algorithm=algorithm), self.mesh, of_site)
         training = setup.training
         assert isinstance(training, FederatedTraining)
-        functions = SiteFunctions(algorithm, training.setup)
-        functions.single.frozen.read = training.functions.single.frozen.read  # of the base
-        self._training = FederatedTraining(algorithm, training.setup, functions)
-        self._functions = functions
+        engine = SiteRound(algorithm, training.setup)
+        engine.single.frozen.read = training.engine.single.frozen.read  # of the base
+        self._training = FederatedTraining(algorithm, training.setup, engine)
+        self._engine = engine
         # The server has no say in the weight, with which it could single out one update of a sum.
         agreed = federated(experiment)
         size = self._training.batches.clients.sizes[number]
@@ -145,9 +142,9 @@ class SiteModel:
         setup.training = self._training
         choose_kernels(setup)
         options = compiler_options(experiment.run.deterministic)
-        self._run = functions.jit(functions.run_clients, compiler_options=options)
+        self._run = engine.single.jit(engine.run_clients, compiler_options=options)
         with jax.set_mesh(self.mesh):
-            self._initial: FederatedState = started(functions, states.parent, experiment)
+            self._initial: FederatedState = started(self._training, states.parent, experiment)
 
     def check_mesh(self) -> None:
         """Traces a round. Raises UserError if the mesh cannot divide its batches or the model."""
@@ -164,7 +161,7 @@ class SiteModel:
         with jax.set_mesh(self.mesh):
             results, client_state = self._local_steps(state, info, batches)
         self._keep(step, client_state, int(question.metadata["oldest"]))
-        results = self._functions.round.sent.take(results)
+        results = self._engine.sent.take(results)
         if self._secure is not None and self._secure.codec is not None:
             self._keep_for_sum(step, to_integers(self._secure.codec, results.separate.updates))
         elif self._secure is not None:
@@ -198,28 +195,28 @@ class SiteModel:
 
     def personal_model(self, question: SiteMessage) -> dict[str, np.ndarray] | None:
         """Returns the arrays of the model that `evaluate` calls personal, if there is one."""
-        functions = self._functions
-        if not functions.personalizes:
+        engine = self._engine
+        if not engine.personalizes:
             return None
         batch = self._training.batches.once(np.array([self._number]))
         with jax.set_mesh(self.mesh):
-            return to_arrays(functions.jit(functions.personal_model)(self._state(question), batch))
+            return to_arrays(engine.single.jit(engine.personal_model)(self._state(question), batch))
 
     def trained(
         self, question: SiteMessage, personal: Mapping[str, np.ndarray] | None = None
     ) -> TrainedModel:
         """Returns the server's model in `question`, or that with the arrays of `personal_model`."""
-        functions: Any = self._functions
+        engine: Any = self._engine
         state: Any = self._state(question)
         if personal is not None:
-            functions = SynchronousFunctions(functions.single)
-            like = functions.abstract_state
+            engine = SynchronousEngine(engine.single)
+            like = engine.abstract_state
             own = to_tree(personal, (like.parameters, like.buffers, like.step), finite=False)
             with jax.set_mesh(self.mesh):
-                state = functions.init()._replace(parameters=own[0], buffers=own[1])
+                state = engine.single.init()._replace(parameters=own[0], buffers=own[1])
         schema: Any = self._training.data.schema
         step = int(question.arrays["step"])
-        return TrainedModel(functions, self.mesh, state, step, lambda: schema)
+        return TrainedModel(engine, self.mesh, state, step, lambda: schema)
 
     def _state(self, question: SiteMessage) -> FederatedState:
         """Returns the server's state in `question`, with that of this client."""
@@ -235,12 +232,12 @@ class SiteModel:
         )
         if self.mesh.size == 1:
             return state
-        return jax.device_put(state, self._functions.shardings._replace(optimizer=()))
+        return jax.device_put(state, self._engine.shardings._replace(optimizer=()))
 
     def _with_frozen(self, arrays: Mapping[str, np.ndarray]) -> FederatedState:
         """Returns the server's state in `arrays`, with the frozen parameters that it last sent."""
-        like = sent_to_sites(self._functions, self._functions.abstract_state)
-        part, file = self._functions.round.sent, self._states.parent / FROZEN
+        like = sent_to_sites(self._engine, self._engine.abstract_state)
+        part, file = self._engine.sent, self._states.parent / FROZEN
         if not part.frozen:
             return to_tree(arrays, like)
         if len(arrays) == len(jax.tree.leaves(like)):

@@ -106,7 +106,7 @@ class TrainerModel(SiteModel):
         self, state: FederatedState, info: Batch, examples: Batch
     ) -> tuple[ClientResults, Tree]:
         step = int(state.step)
-        rate = float(self._functions.round.learning_rate(jnp.int32(step)))
+        rate = float(self._engine.learning_rate(jnp.int32(step)))
         arrays = {name: array.copy() for name, array in to_arrays(state.parameters).items()}
         answer = self._trainer(arrays, Round(step + 1, rate, batches_of(info, examples)))
         try:

@@ -1,0 +1,221 @@
+"""An engine turns the step of one model into the step of an algorithm.
+
+Each family has one engine, which is a set of pure functions around a `LocalUpdate`. A run compiles
+them as its `Programs`. `research.jit(algorithm=...)` compiles the same ones in an `AlgorithmStep`.
+A family writes `initial`, `advance` and `_placed`. The other methods answer the questions of a run.
+"""
+
+from functools import cached_property
+from typing import Any, ClassVar, Final
+
+import jax
+import numpy as np
+from flax import nnx
+from jax.sharding import NamedSharding, PartitionSpec
+from jax.stages import Wrapped
+
+from research.algorithms.local_update import LocalUpdate
+from research.base import Tree
+from research.communication.message import Expected
+from research.hosts.system.device_memory import fetched
+from research.learner import Batch, Learner
+from research.learner.placed_model import shardings_of
+from research.learner.state import NO_HOOKS
+from research.losses import Totals
+from research.parallel.compiling.excess_traffic import Needs
+from research.parallel.spmd.layout import into_microbatches
+
+State = Any
+
+
+class Engine[Single: LocalUpdate = Learner]:
+    """The functions of an algorithm on one mesh. The defaults train a single model."""
+
+    model_fields: ClassVar[tuple[str, ...]] = "parameters", "buffers", "optimizer"
+    """The fields of a state that belong to the model. Around a step, the user holds them."""
+    copies: int | None = None
+    """Size of the leading axis of the state's parameters, if it has several models."""
+    evaluates_average: bool = True
+    """Whether evaluations use the moving average of the weights, if the optimizer keeps one."""
+    takes_turns: bool = False
+    """Whether each step is one update with the model's optimizer, as several objectives need."""
+    takes_any_batch: bool = False
+    """Whether the size and the mixture of its batches can change from step to step."""
+    takes_inputs: bool = False
+    """Whether the seed and the optimizers' numbers can be `ProgramInputs`. That needs a step
+    without inner compiled functions that read them, so subclasses do not inherit it."""
+    keeps_state_on_host: bool = False
+    """Whether its programs are `called_by_host`."""
+
+    def __init__(self, single: Single):
+        self.single: Final = single
+        self.mesh = single.mesh
+        self.replicated: Any = NamedSharding(single.mesh, PartitionSpec())
+        self.metric_sharding = self.replicated
+
+    def initial(self, weights: Tree = None) -> State:
+        """Returns the state before the first step. See `Learner.start` for the `weights`."""
+        return self.single.initial(weights)
+
+    def advance(self, state: State, batch: Batch) -> tuple[State, Tree]:
+        """Returns the next state, and the results of the step. Those of a run are its metrics."""
+        return self.single.update(state, batch, NO_HOOKS)
+
+    def _placed(self) -> State:
+        """Returns the shapes and shardings of the `initial` state."""
+        return self.single.abstract_state
+
+    @cached_property
+    def state_on_devices(self) -> State:
+        """The shapes and shardings of the state that a program gets."""
+        return self.single.as_stored(self._placed())
+
+    @cached_property
+    def shardings(self) -> State:
+        """Only the shardings."""
+        return shardings_of(self.state_on_devices)
+
+    @property
+    def abstract_state(self) -> State:
+        """The same for the whole state, as a checkpoint has it."""
+        return self.state_on_devices
+
+    def called_by_host(self, name: str, program: Wrapped) -> Wrapped:
+        """Returns the `program` of the function `name` for a whole state."""
+        return program
+
+    # The trained model ----------------------------------------------------------------------------
+
+    is_ensemble: bool = False
+    """Whether `model` combines the outputs of several `modules`."""
+
+    def evaluated(self: "Engine", state: State) -> tuple[Tree, Tree]:
+        """Returns the parameters and buffers that evaluations use."""
+        return self.single.trained(state), state.buffers
+
+    def totals(self: "Engine", state: State, batch: Batch) -> Totals:
+        """Returns the totals of an evaluation over the `batch`."""
+        return self.single.totals(*self.evaluated(state), batch)
+
+    def totals_of_each(self: "Engine", state: State, batch: Batch) -> Totals:
+        """Returns the same for each example."""
+        return self.single.totals_of_each(*self.evaluated(state), batch)
+
+    def model(self: "Engine", state: State) -> Any:
+        """Returns the trained model, which can be called on inputs [batch, ...]."""
+        return self.single.model(*self.evaluated(state))
+
+    def parameters(self: "Engine", state: State) -> Tree:
+        """Returns the parameters of the trained model for an export, in the layout of the model."""
+        return self.single.parameters(*self.evaluated(state))
+
+    def modules(self: "Engine", state: State) -> list[Any]:
+        """Returns the Flax modules of the trained model. All processes must call this."""
+        model = self.model(state)
+        module = model if isinstance(model, nnx.Module) else model.module
+        if self.single.offload:
+            nnx.update(module, jax.tree.map(fetched, nnx.state(module)))
+        return [module]
+
+    # For the loop ---------------------------------------------------------------------------------
+
+    reduce_metrics: Wrapped | None = None
+    """Reduces the metrics of a step over devices. None if the step itself does it."""
+
+    def with_settings(self, state: State) -> State:
+        """Returns a restored state in which the present settings replace any that it holds."""
+        return state
+
+    def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
+        """Returns the inputs of `step` (from 0) that are not in its batch. They are replicated on
+        all devices."""
+        return {}
+
+    def extra_metrics(self, step: int, state: State) -> dict[str, Any]:
+        """Returns metrics that are computed only for logged steps, after `step` updates."""
+        return {}
+
+    def metrics_before(self, step: int, state: State) -> dict[str, Any]:
+        """Returns `extra_metrics` that need the `state` before the logged `step` (from 1)."""
+        return {}
+
+    def costly_metrics(self: "Engine", state: State, batch: Batch) -> dict[str, Any]:
+        """Returns metrics of the next step that repeat a part of it, for `--run.log-layers`."""
+        return {}
+
+    def check_predicts(self) -> None:
+        """Raises UserError if the algorithm trains no model that can predict for any record."""
+
+    def undefined_metrics(self, metrics: dict[str, float]) -> list[str]:
+        """Returns the names of a step's `metrics` that are NaN since it had no examples."""
+        return []
+
+    def stop_reason(self, metrics: dict[str, float]) -> str | None:
+        """Returns the reason why the run cannot continue after a step with these metrics, or
+        None."""
+        return None
+
+    def step_warning(self, metrics: dict[str, float]) -> str | None:
+        """Returns a warning about a step with these metrics, or None."""
+        return None
+
+    # For a look inside: gradients, norms and drift. No step calls these ---------------------------
+
+    def one_model(self: "Engine", state: State) -> tuple[Tree, Tree]:
+        """Returns the parameters and buffers that are being trained, without a moving average: the
+        server's, or the mean of all copies."""
+        parameters = state.parameters
+        if self.copies is not None:
+            parameters = jax.tree.map(lambda leaf: leaf.mean(axis=0), parameters)
+        return parameters, self.evaluated(state)[1]
+
+    def plain_batches(self, batch: Batch) -> Batch:
+        """Returns the examples of a step as batches for one model, [batches, rows, ...]."""
+        extra = self.extra_inputs(0)
+        rows = {name: leaf for name, leaf in batch.items() if name not in extra}
+        return jax.tree.map(lambda leaf: into_microbatches(leaf, self.models_per_device), rows)
+
+    def every_batch(self, batch: Batch) -> Batch:
+        """Is `plain_batches` with all examples of a step, where that returns only some."""
+        return self.plain_batches(batch)
+
+    def local_models(self, state: State, batch: Batch) -> tuple[Any, Tree] | None:
+        """Returns the numbers of the replicas, workers, members or clients (-1: absent), and their
+        parameters [models, ...]. None if there is one model. It gets the state of `on_devices`."""
+        return None if self.copies is None else (np.arange(self.copies), state.parameters)
+
+    def on_devices(self, state: State, batch: Batch) -> State:
+        """Returns the part of `state` that the step with `batch` has on the devices."""
+        return state
+
+    # For `research inspect`, which compares the compiled program with theory ----------------------
+
+    models_per_device: int = 1
+    """Number of models that a device trains in a step."""
+    own_batches: bool = False
+    """Whether each model along `replica` has its own batch."""
+    theory_covers_models: bool = True
+    """Whether the bytes that the training of a single model sends are known. For clients they are
+    not, because their numbers of steps differ."""
+
+    def rows_of_a_model(self, batch: int) -> int:
+        """Returns the number of examples for one model, in a step with `batch` examples."""
+        return batch
+
+    def expected_messages(self) -> list[Expected]:
+        """Returns the messages of a step over `replica`, except for the gradients of single
+        models."""
+        return []
+
+    def first_exchanges(self, start: int) -> list[int]:
+        """Returns the steps after `start` (from 1) that send a scheduled message for the first
+        time. They connect devices, and may take much longer than the steps before them."""
+        return []
+
+    def needs(self: "Engine") -> Needs | None:
+        """Returns the sizes that decide what a step sends, if it is one update of each model."""
+        if not self.takes_turns:
+            return None
+        single = self.single
+        weights = single.shards, single.frozen.abstract
+        return Needs(self.mesh.shape, *weights, single.microbatches, self.models_per_device)
