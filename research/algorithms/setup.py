@@ -7,17 +7,23 @@ from typing import NamedTuple
 
 import jax
 import optax
+from jax.extend.core import Jaxpr
 
 from research.data import Dataset
 from research.errors import UserError
 from research.learner import Learner, ModelConfig
+from research.learner.analysis import Analysis
 from research.learner.objectives import Turns
 from research.losses import CrossEntropy, Objective
+from research.models.specification import Specification
+from research.models.wrapping.any_module import Structure
+from research.models.wrapping.building import abstract_module
 from research.optimizers import Optimizer, is_schedule_free
 from research.optimizers.groups import freezes
 from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.optimizers.optimizer import with_learning_rate, with_other_numbers
 from research.parallel.compiling.program_inputs import ProgramInputs
+from research.parallel.library.choice.widths import Workload
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.offload import Offload
 from research.privacy import StepKeys
@@ -68,6 +74,21 @@ class Setup(NamedTuple):
         """Returns the optimizer's learning rate by step. Raises UserError if it is not known."""
         return with_learning_rate(self.optimizer).learning_rate_schedule(self.steps)
 
+    def workload(self) -> Workload:
+        """Returns the estimate by which models or examples run side by side."""
+
+        def forward() -> tuple[Jaxpr, int]:
+            specification = self._specification()
+            structure = Structure(abstract_module(self.model, specification))
+            analysis = Analysis(structure, self.loss, specification, self.mesh)
+            return analysis.trace(True).program, analysis.rows
+
+        return Workload.of(forward, self.mesh)
+
+    def _specification(self) -> Specification:
+        specification = self.data.specification
+        return replace(specification, example=specification.example_of(self.data.unit))
+
     def learner(
         self,
         schedule: optax.Schedule | None = None,
@@ -84,7 +105,6 @@ class Setup(NamedTuple):
         # Only these updates give the same result for any `LayerOrder` of the stacks.
         is_plain_update = self.after_step is None and not isinstance(self.loss, Turns)
         any_order = any_order and is_plain_update and self.optimizer.takes_any_order
-        specification = self.data.specification
         optimizer = self.optimizer.build(self.steps, rate or schedule)
         logged = schedule or self.optimizer.known_learning_rate(self.steps)
         inputs = ProgramInputs()
@@ -100,7 +120,7 @@ class Setup(NamedTuple):
             logged = schedule or shared(lambda own: own.known_learning_rate(self.steps))
         learner = Learner(
             self.model,
-            replace(specification, example=specification.example_of(self.data.unit)),
+            self._specification(),
             optimizer,
             logged,
             self.mesh,

@@ -57,7 +57,8 @@ class Analysis:
         self.specification = specification
         self._mesh = mesh
         self._is_objective = not isinstance(loss, Loss)
-        self._rows = ROWS if self._is_objective else 2
+        self.rows = ROWS if self._is_objective else 2
+        """The number of examples in a `trace`."""
         self.trace: Callable[[bool], Trace] = cache(
             lambda train: self.traced(partial(self.call, train=train))
         )
@@ -72,7 +73,7 @@ class Analysis:
 
     def traced(self, call: Callable[[nnx.Module, Batch], Tree], rows: int | None = None) -> Trace:
         """Returns a new trace of `call(module, batch)`."""
-        batch = self.specification.batch(rows or self._rows)
+        batch = self.specification.batch(rows or self.rows)
         return trace_of(self.structure, call, batch, self._mesh)
 
     @cached_property
@@ -129,7 +130,7 @@ class Analysis:
         """Returns how a microbatch of so many `examples` uses each weight."""
         trace = self.trace(True)
         jaxpr = trace.program
-        uses = uses_of_inputs(jaxpr, self._mesh, zero, self._rows / examples)
+        uses = uses_of_inputs(jaxpr, self._mesh, zero, self.rows / examples)
         inputs = trace.as_inputs(jaxpr.invars)
         variables = nnx.traversals.flatten_mapping(inputs.parameters)
         variables |= nnx.traversals.flatten_mapping(inputs.frozen)

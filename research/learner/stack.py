@@ -12,11 +12,17 @@ from research.base import Tree
 from research.base.configuration import multiples_near
 from research.base.spelling import setting
 from research.errors import UserError
+from research.parallel.library.choice.widths import Workload
 from research.parallel.spmd.side_by_side import side_by_side
 
 Schedule = Literal["scan", "unroll", "vmap"]
 """How a device computes its models: one after another in a loop (scan), the same with an unrolled
 loop (unroll), or side by side (vmap)."""
+
+
+def schedule_for(workload: Workload, per_device: int, rows: int) -> Literal["scan", "vmap"]:
+    """Returns the faster schedule by estimate, for models that have so many `rows` each."""
+    return "vmap" if workload.num_models([1, per_device], rows) > 1 else "scan"
 
 
 def map_models(schedule: Schedule, function: Callable[..., Tree], *stacked: Tree) -> Tree:

@@ -226,7 +226,7 @@ class DeepEnsemble(SideBySideEnsemble):
                     f"cannot apply `{setting.name}`: leave it out, or give your loss to "
                     "`research.Experiment.from_loss`"
                 )
-        return EnsembleStep(step, self, self.current_schedule)
+        return EnsembleStep(step, self, None if self.schedule == "auto" else self.schedule)
 
     def build(self, setup: Setup) -> Training:
         count = self.num_members(setup.mesh)

@@ -44,7 +44,7 @@ from research.learner.evaluation.ensembles import (
     predict_batches,
 )
 from research.learner.objectives import arranged, evaluation_keys
-from research.learner.stack import Schedule, check_divides, map_models, replica_at
+from research.learner.stack import Schedule, check_divides, map_models, replica_at, schedule_for
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.models.model import inputs_of
 from research.models.wrapping.any_module import forward, predicted
@@ -298,18 +298,27 @@ class SideBySideEnsemble(EnsembleAlgorithm):
 
     allows_streams = False
 
-    schedule: Literal["scan", "unroll", "vmap", "auto"] = "scan"
+    schedule: Literal["scan", "unroll", "vmap", "auto"] | None = None
     """How a device computes its members: one after another in a loop (scan), one after another
     without a loop (unroll), or as one batch (vmap). auto times all three before the run and keeps
-    the fastest one. For convolutions on a CPU, this is often unroll, which compiles more slowly."""
+    the fastest one. For convolutions on a CPU, this is often unroll, which compiles more slowly
+    (None: vmap for small models on an accelerator, and otherwise scan)."""
 
     def examples_per_step(self, batch_size: int, client_examples: Callable[[], int]) -> int:
         return batch_size * (self.members or 1)
 
     @property
     def current_schedule(self) -> Schedule:
-        """The schedule, or scan until `auto` has been resolved."""
-        return "scan" if self.schedule == "auto" else self.schedule
+        """The schedule, or scan until it has been chosen."""
+        return "scan" if self.schedule == "auto" or self.schedule is None else self.schedule
+
+    def resolve(self, setup: Setup) -> Self:
+        resolved = super().resolve(setup)
+        if self.schedule is not None:
+            return resolved
+        per_device = resolved.num_members(setup.mesh) // setup.mesh.shape[DEVICE]
+        schedule = schedule_for(setup.workload(), per_device, setup.batch_size)
+        return replace(resolved, schedule=schedule)
 
     def schedules(self, per_device: int) -> dict[str, Algorithm]:
         if self.schedule != "auto" or per_device == 1:

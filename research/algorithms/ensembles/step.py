@@ -33,7 +33,7 @@ class EnsembleStep(ReplicatedStep):
 
     _copies_name = "members"
 
-    def __init__(self, step: Jit, algorithm: Algorithm, schedule: Schedule):
+    def __init__(self, step: Jit, algorithm: Algorithm, schedule: Schedule | None):
         super().__init__(step, algorithm, lambda *_: NO_EXCHANGE, schedule, drops=False)
 
     def init(self, create: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:

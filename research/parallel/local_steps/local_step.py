@@ -30,6 +30,7 @@ from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.paths import Path, nested
 from research.parallel.library.checking.comparison import Call
+from research.parallel.library.choice.widths import Workload
 from research.parallel.library.losses.trees import restore_static
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.whole_steps.around_loss import static_positions
@@ -297,6 +298,10 @@ class LocalStep:
         plain.mesh = as_mesh({}, self.mesh.local_devices[:1])
         plain.plan = replace(self.plan, trace=lambda step, call: step(call))
         return plain
+
+    def workload(self) -> Workload:
+        """Returns the estimate by which models or examples run side by side."""
+        return Workload.of(lambda: (self.roles.flow.program, self.rows), self.plan.mesh)
 
     def program_for(self, rows: int) -> Jaxpr:
         """Returns the step for so many `rows` on the devices of a replica, with JAX's gradient."""

@@ -294,7 +294,7 @@ def test_a_local_step_updates_parameters_in_place() -> None:
         ({"clients_per_round": 0}, "--clients-per-round must be 1 or more, but is 0"),
         ({"local_epochs": 0}, "--local-epochs must be 1 or more, but is 0"),
         ({"failure_rate": 1.0}, "--failure-rate must be 0 or more, and below 1, but is 1.0"),
-        ({"width": 3}, "--algorithm.width 3 needs --algorithm.schedule chunk, and it is scan"),
+        ({"width": 3}, "--algorithm.width 3 needs --algorithm.schedule chunk: use that"),
         (
             {"stragglers": 0.6, "partial_work": "drop", "min_clients": 2},
             "--algorithm.min-clients 2 is more than the 1 clients of a round that can answer: use "

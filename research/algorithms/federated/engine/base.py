@@ -73,10 +73,10 @@ class FederatedAlgorithm(FederatedMethod):
 
     def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
         super().check(mesh, optimizer, batch_size)
-        if self.width is not None and self.schedule in ("scan", "vmap"):
+        if self.width is not None and self.schedule not in ("chunk", "auto"):
             raise UserError(
-                f"--algorithm.width {self.width} needs --algorithm.schedule chunk, and it is "
-                f"{self.schedule}: use that schedule, or --algorithm.width None"
+                f"--algorithm.width {self.width} needs --algorithm.schedule chunk: use that "
+                "schedule, or --algorithm.width None"
             )
         self.check_min_clients(self.clients_per_round)
         if self.local_statistics and (self.simulates_arrivals or str(self.sampling) == "poisson"):
@@ -106,6 +106,11 @@ class FederatedAlgorithm(FederatedMethod):
         return self.attack.poison(
             federated, self.attack.choose_byzantine(federated.num_clients, seed)
         )
+
+    def resolve(self, setup: Setup) -> Self:
+        devices = setup.mesh.shape["replica"]
+        per_device = max(self.rows_per_round(setup.data.num_clients, devices) // devices, 1)
+        return self.with_schedule(setup.workload(), per_device, setup.batch_size)
 
     def build(self, setup: Setup) -> Training:
         check_cohort(self.clients_per_round, setup.data.num_clients)
@@ -320,7 +325,11 @@ class UpdateOnlySettings(AggregationSettings, PoissonSamplingSettings, ClientSto
                 "--algorithm.privacy client adds noise to the sum of clipped updates, and there is "
                 f"no privacy analysis for {others[0]}: leave it out of --algorithm.aggregate"
             )
-        if self.privacy is not None and self.privacy.exact_noise and self.schedule != "scan":
+        if (
+            self.privacy is not None
+            and self.privacy.exact_noise
+            and self.schedule not in ("scan", None)
+        ):
             raise UserError(
                 "--algorithm.privacy.exact-noise True needs updates that do not depend on other "
                 f"clients, but --algorithm.schedule {self.schedule} computes several side by side: "
@@ -334,10 +343,10 @@ class UpdateOnlySettings(AggregationSettings, PoissonSamplingSettings, ClientSto
 
     def resolve(self, setup: Setup) -> Self:
         if self.privacy is None:
-            return self
+            return super().resolve(setup)
         clients, schema = setup.data.num_clients, setup.data.schema
         privacy = self.privacy.resolve(clients, self.clients_per_round, setup.steps, schema)
-        return replace(self, privacy=privacy)
+        return replace(super().resolve(setup), privacy=privacy)
 
     def build(self, setup: Setup) -> Training:
         training = super().build(setup)

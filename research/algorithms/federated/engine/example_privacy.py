@@ -190,9 +190,9 @@ class ExamplePrivacy(FederatedAlgorithm):
         if isinstance(setup.data, FederatedDataset):
             self.check_delta(int(setup.data.train_clients.sizes.max()))
         if self.noise_multiplier is not None:
-            return self
+            return super().resolve(setup)
         event = self.event(max(setup.steps, 1), releases_of(setup.data.schema))
-        return replace(self, noise_multiplier=event.noise_multiplier)
+        return replace(super().resolve(setup), noise_multiplier=event.noise_multiplier)
 
     def build(self, setup: Setup) -> Training:
         if self.noise_multiplier is None:

@@ -17,7 +17,7 @@ between rounds. Settings that only some algorithms have are in `base.py`.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol, Self
 
@@ -46,6 +46,7 @@ from research.losses import Totals
 from research.losses.loss import divisor, mean_loss
 from research.optimizers import SGD, Optimizer
 from research.parallel.layer_stacks.paths import StackedLists
+from research.parallel.library.choice.widths import Workload
 from research.parallel.rewrites.sparse_update import FEWEST_ENTRIES
 from research.parallel.spmd.layout import constrain
 from research.privacy import StepKeys
@@ -449,9 +450,10 @@ class FederatedMethod(Algorithm):
     fine_tuning_steps: NonNegativeInt = 0
     """Steps for which each client fine-tunes its model before the model is evaluated (0: none)."""
 
-    schedule: Literal["scan", "vmap", "chunk", "auto"] = "scan"
+    schedule: Literal["scan", "vmap", "chunk", "auto"] | None = None
     """How a device computes its clients: one after another (scan), all side by side (vmap), in
-    groups side by side (chunk), or the fastest of these (auto)."""
+    groups side by side (chunk), or the fastest of these (auto). With None, an accelerator takes
+    small models side by side, as many as an estimate asks for."""
 
     width: PositiveInt | None = None
     """Number of clients in a group with schedule chunk (None: about 10)."""
@@ -569,6 +571,18 @@ class FederatedMethod(Algorithm):
             self.rows_per_round(data.num_clients, devices),
             None if keys is None else keys.sampling,
         )
+
+    def with_schedule(self, workload: Workload, per_device: int, batch_size: int) -> Self:
+        """Returns the algorithm with the best schedule by estimate, unless it states one."""
+        if self.schedule is not None:
+            return self
+        rows = self.local_work(batch_size).batch_size
+        # The size of a whole client is unknown, and private updates must not depend on each other.
+        is_open = rows is not None and self.privacy_needs() == "none"
+        width = workload.num_models(divisors(per_device), batch_size) if is_open else 1
+        if width == 1:
+            return replace(self, schedule="scan")
+        return replace(self, schedule="chunk", width=width)
 
     def clients_side_by_side(self, per_device: int) -> int:
         """Returns the number of clients that a device computes side by side, of its `per_device`

@@ -117,6 +117,8 @@ class FederatedStep(BatchingStep):
         algorithm = self._algorithm
         cohort = algorithm.rows_per_round(self._num_clients, local.mesh.shape[DEVICE])
         check_divides(cohort, local.mesh, "clients", "clients_per_round =")
+        per_device = cohort // local.mesh.shape[DEVICE]
+        algorithm = algorithm.with_schedule(local.workload(), per_device, local.rows)
         local.results.check_of_round(local.rows)
         model = ModelOfStep(local)
         aggregation = Aggregation(algorithm.stages([], self._num_clients))

@@ -6,7 +6,7 @@ determines the noise. A subclass returns its batches, and describes its clipping
 """
 
 import operator
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Self
@@ -36,6 +36,7 @@ from research.learner import Learner
 from research.learner.state import without_shardings
 from research.learner.traits import never_updated
 from research.optimizers import Optimizer
+from research.parallel.library.choice.widths import Workload
 from research.parallel.rewrites.offload import Offload
 from research.parallel.spmd.layout import BatchLayout, batch_sharding
 from research.parallel.spmd.mesh import MeshConfig
@@ -162,8 +163,9 @@ class PrivateAlgorithm(AuditableAlgorithm):
     (from the factors of matmuls, convolutions and lookups), or auto (the cheaper way for each
     weight). A weight of any other operation keeps the gradient of each example."""
 
-    microbatch: PositiveInt = 32
-    """Number of examples that a device clips at a time. A smaller number needs less memory."""
+    microbatch: PositiveInt | None = None
+    """Number of examples that a device clips at a time. A smaller number needs less memory (None:
+    32 on a CPU, and on an accelerator as many as keep it busy, by an estimate)."""
 
     exact_noise: bool = False
     """Whether sums and noise are exact integers. Otherwise, the low bits of floats reveal a little
@@ -267,17 +269,24 @@ class PrivateAlgorithm(AuditableAlgorithm):
             )
         return super().prepare_data(by_unit(data, 1 if self.canaries else size), seed)
 
+    def microbatch_for(self, workload: Callable[[], Workload]) -> int:
+        """Returns the stated `microbatch`, or else the best one by estimate."""
+        stores_gradients = self.norm_method == "per_example" or self.exact_noise
+        return self.microbatch or workload().num_examples(stores_gradients)
+
     def resolve(self, setup: Setup) -> Self:
-        if self.noise_multiplier is not None:
-            return self
-        return replace(self, noise_multiplier=self.plan(setup).event.noise_multiplier)
+        noise = self.noise_multiplier
+        if noise is None:
+            noise = self.plan(setup).event.noise_multiplier
+        return replace(self, noise_multiplier=noise, microbatch=self.microbatch_for(setup.workload))
 
     def build(self, setup: Setup) -> Training:
         plan = self.plan(setup)
         keys = StepKeys.of(setup.keys, self.seed)
         mechanism = self.mechanism(plan, keys)
         size = setup.data.train.size if isinstance(setup.data.train, UnitExamples) else 1
-        rows, microbatches = padded_batch(plan.most, max(self.microbatch // size, 1), setup.mesh)
+        microbatch = max(self.microbatch_for(setup.workload) // size, 1)
+        rows, microbatches = padded_batch(plan.most, microbatch, setup.mesh)
         training = AuditableTraining(
             setup,
             private_engine(setup.learner(outside=()), mechanism, microbatches, self.norm_method),

@@ -105,7 +105,9 @@ class PrivateStep(BatchingStep):
             options = replace(step._of_shard, mesh={"data": -1}, timed=False)
             step = Jit(step._function, step._stated, options, step._devices)
         super().__init__(step, algorithm, copies=1)
+        self._stated = algorithm
         self._algorithm = algorithm
+        """The same, with the microbatch of the latest `batches`."""
         # Only `batches` knows the sampling and the noise. The state depends on neither.
         self._mechanism = Mechanism(
             event=Event(1.0, 1.0),
@@ -271,11 +273,13 @@ class PrivateStep(BatchingStep):
 
     def _plan(self, source: Source, steps: int) -> PoissonBatches:
         """Chooses the sampling and the noise of the next batches."""
-        algorithm = self._algorithm
+        algorithm = self._stated
         local = self._first
         plan = algorithm.plan_for(algorithm.budget, len(source), local.rows, steps)
         keys = StepKeys.of(None, algorithm.seed)
-        rows, self._microbatches = padded_batch(plan.most, algorithm.microbatch, local.mesh)
+        microbatch = algorithm.microbatch_for(local.workload)
+        self._algorithm = replace(algorithm, microbatch=microbatch)
+        rows, self._microbatches = padded_batch(plan.most, microbatch, local.mesh)
         self._mechanism = algorithm.mechanism(plan, keys)
         self._has_stored_key = False
         self._engine.cache_clear()  # engines and programs have the noise of earlier batches

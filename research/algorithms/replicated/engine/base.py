@@ -38,7 +38,7 @@ from research.data.federated.partition import Division
 from research.data.federated.replica_batches import ReplicaBatches
 from research.errors import UserError
 from research.learner import Learner
-from research.learner.stack import Schedule, check_divides
+from research.learner.stack import Schedule, check_divides, schedule_for
 from research.models.parameters import without_model
 from research.optimizers import Optimizer, ScheduledOptimizer
 from research.optimizers.groups import with_rate_factors
@@ -58,10 +58,10 @@ class ReplicatedAlgorithm(Algorithm):
     replicas: PositiveInt | None = field(default=None, metadata=declare(STATE))
     """Number of replicas, a multiple of --mesh.replica (None: one per device along that axis)."""
 
-    schedule: Literal["scan", "vmap", "auto"] = "scan"
+    schedule: Literal["scan", "vmap", "auto"] | None = None
     """How a device computes its replicas: one after another (scan), or as one batch (vmap). auto
     times both before the run and keeps the faster one. The last digits of the loss may depend on
-    this choice."""
+    this choice (None: vmap for small models on an accelerator, and otherwise scan)."""
 
     not_finite: Literal["stop", "drop"] = "stop"
     """What happens if a gradient is not finite: stop the run, or drop its replica from the step."""
@@ -92,11 +92,15 @@ class ReplicatedAlgorithm(Algorithm):
 
     def resolve(self, setup: Setup) -> Self:
         count = self.replicas or setup.mesh.shape["replica"]
+        schedule = self.schedule
+        if schedule is None:
+            per_device = count // setup.mesh.shape["replica"]
+            schedule = schedule_for(setup.workload(), per_device, setup.batch_size // count)
         partition = self.partition
         # With the default of 100 clients, each replica would get a mixture of many.
         if isinstance(partition, Division) and partition.num_clients == Division.num_clients:
-            return replace(self, replicas=count, partition=replace(partition, num_clients=count))
-        return replace(self, replicas=count)
+            partition = replace(partition, num_clients=count)
+        return replace(self, replicas=count, schedule=schedule, partition=partition)
 
     def build(self, setup: Setup) -> Training:
         count = self.replicas
@@ -118,7 +122,8 @@ class ReplicatedAlgorithm(Algorithm):
             rule = on_part(rule, SentPart.of(single))
         if clips:
             rule = _with_local_clipping(setup, rule, single)
-        engine = ReplicaEngine(single, rule, replicas, self._schedule, self.drops_replicas())
+        schedule: Schedule = "vmap" if self.schedule == "vmap" else "scan"
+        engine = ReplicaEngine(single, rule, replicas, schedule, self.drops_replicas())
         if not isinstance(self.partition, Partition):
             return on_shared_batches(setup, engine, replicas.per_device)
         training = on_shared_batches(setup, engine, replicas.per_device, PartitionedTraining)
@@ -133,12 +138,8 @@ class ReplicatedAlgorithm(Algorithm):
             )
         if type(self).build is not ReplicatedAlgorithm.build:  # that may change the training
             super().around(step)
-        return ReplicatedStep(step, self, self.rule, self._schedule, self.drops_replicas())
-
-    @property
-    def _schedule(self) -> Schedule:
-        """The schedule, or scan until `auto` has been resolved."""
-        return "vmap" if self.schedule == "vmap" else "scan"
+        schedule = None if self.schedule == "auto" else self.schedule  # a step times nothing
+        return ReplicatedStep(step, self, self.rule, schedule, self.drops_replicas())
 
     def _sends_everything(self) -> bool:
         return False

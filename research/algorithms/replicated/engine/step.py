@@ -29,6 +29,7 @@ from research.learner.stack import (
     Schedule,
     check_divides,
     replica_at,
+    schedule_for,
     stacked_sharding,
 )
 from research.parallel.layer_stacks.find import outer_layers
@@ -58,7 +59,7 @@ class ReplicatedStep(AlgorithmStep):
         step: Jit,
         algorithm: Algorithm,
         rule: Callable[[Setup, Replicas], Rule],
-        schedule: Schedule,
+        schedule: Schedule | None,
         drops: bool,
     ):
         super().__init__(step, algorithm, algorithm.num_models())
@@ -88,9 +89,15 @@ class ReplicatedStep(AlgorithmStep):
         changes_weights = rule.on_parameters is not unchanged or rule.on_updates is not unchanged
         return local.with_copies if changes_weights else local
 
+    def _schedule_of(self, local: LocalStep) -> Schedule:
+        _, replicas = self._rule(local)
+        return self._schedule or schedule_for(local.workload(), replicas.per_device, local.rows)
+
     def _new_engine(self, local: LocalStep) -> ReplicaEngine[ProvenUpdate]:
         rule, replicas = self._rule(local)
-        engine = ReplicaEngine(ProvenUpdate(local), rule, replicas, self._schedule, self._drops)
+        engine = ReplicaEngine(
+            ProvenUpdate(local), rule, replicas, self._schedule_of(local), self._drops
+        )
         if rule.on_gradients is unchanged:
             return engine
         local.check_gradients()
@@ -130,7 +137,7 @@ class ReplicatedStep(AlgorithmStep):
 
     def _may_skip_padding(self, local: LocalStep) -> bool:
         rule, replicas = self._rule(local)
-        is_mapped = self._schedule == "vmap" or rule.on_gradients is not unchanged
+        is_mapped = self._schedule_of(local) == "vmap" or rule.on_gradients is not unchanged
         return replicas.per_device == 1 or not is_mapped
 
     def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:

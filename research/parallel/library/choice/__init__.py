@@ -8,4 +8,5 @@ links.py      the time of messages on the links of a cluster
 machine.py    the rates and the memory of the devices
 choosing.py   the best plan that keeps the results, and those that take over if it does not fit
 timing.py     a stopwatch picks among the best few
+widths.py     how many clients, replicas or private examples run side by side
 """
