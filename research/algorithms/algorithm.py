@@ -54,7 +54,7 @@ class Algorithm:
     """Whether all examples are in one place. Only then can a teacher label them for
     distillation."""
     allows_turns: ClassVar[bool] = True
-    """Whether objectives can take turns with some of its settings (`Functions.takes_turns`)."""
+    """Whether objectives can take turns with some of its settings (`Engine.takes_turns`)."""
     allows_streams: ClassVar[bool] = True
     """Whether it can train without the number and the indexes of the examples."""
     offloads: ClassVar[tuple[Offload, ...]] = ()

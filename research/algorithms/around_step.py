@@ -10,26 +10,35 @@ arrays as a list. It proves what it needs of the `LocalStep`, and hands it to th
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import cache, partial, update_wrapper
-from typing import NamedTuple, cast
+from typing import cast
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import NamedSharding
 from jax.stages import Lowered
 
 from research.algorithms.algorithm import Algorithm, refuse_complex
 from research.algorithms.engine import Engine
 from research.algorithms.local_update import SHARED
 from research.algorithms.proven_update import EXAMPLES, ProvenUpdate
+from research.algorithms.step_state import (
+    CheckedBatches,
+    Inputs,
+    State,
+    StateShardings,
+    StepState,
+    as_list,
+    is_part,
+    parts_of,
+    with_names,
+)
 from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import (
     AsWritten,
-    ReportingState,
     after_traced_step,
     before_traced_step,
     live_steps,
@@ -45,7 +54,6 @@ from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.losses.trees import ARRAYS, restore_static, shapes_of
 from research.parallel.library.meshes import as_mesh, create_on
-from research.parallel.library.placing.step_shardings import StepShardings
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, StepPlan
 from research.parallel.local_steps.local_step import (
     LocalStep,
@@ -63,68 +71,6 @@ from research.parallel.steps.initial_state import Creation, creation_of
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
 from research.parallel.steps.survey import forward_program
-
-
-@jax.tree_util.register_dataclass
-@dataclass(eq=False)
-class StepState(ReportingState):
-    """One argument of a step's state, as the algorithm keeps it."""
-
-    arrays: Tree
-    """The argument's arrays, in nested dicts by their names. Replicas add a first axis."""
-    algorithm: Tree
-    """The algorithm's own state, or () if another argument has it."""
-    argument: int = field(metadata={"static": True})
-    report: Callable[[Tree], Mapping[str, float]] = field(metadata={"static": True}, repr=False)
-
-
-class State(NamedTuple):
-    """The whole state, as a family sees it."""
-
-    arrays: Tree
-    """The user's arrays: a list, or around the compiled program the tree of `LocalStep.arguments`,
-    whose names `check` reports."""
-    algorithm: Tree
-
-
-class Inputs(NamedTuple):
-    """The arrays of a call, without its state."""
-
-    shared: list[Tree]
-    """The user's arrays after the state, with None for those of the batch."""
-    batch: Tree
-    """The examples, and whatever else the family adds."""
-    event: Tree = ()
-    """What the host tells a step beside its examples, such as whose turn it is."""
-
-
-class CheckedBatches(NamedTuple):
-    """All batches of a call, with one model that could take them."""
-
-    arrays: list[Tree]
-    batches: dict[int, jax.Array]  # [batches, rows, ...], by their numbers among the inputs
-
-
-class StepCounter:
-    """Counts a state's steps on the host, since reading its counter waits for the devices."""
-
-    def __init__(self) -> None:
-        self._array: jax.Array | None = None
-        self._value = 0
-
-    def read(self, counter: jax.Array | jax.ShapeDtypeStruct) -> int:
-        """Returns the value of a state's `counter`. A shape stands for the first step."""
-        if isinstance(counter, jax.ShapeDtypeStruct):
-            return 0
-        if counter is not self._array:
-            self._value = int(counter)
-            self._array = counter
-        return self._value
-
-    def advance(self, counter: jax.Array) -> None:
-        """Notes the `counter` that a step has returned for the one that was read last."""
-        self._array = counter
-        self._value += 1
 
 
 class AlgorithmStep:
@@ -156,7 +102,7 @@ class AlgorithmStep:
             algorithm.check(MeshConfig(), SGD(momentum=0.0), batch_size=1)
 
         def report(state: Tree) -> Mapping[str, float]:
-            return self.metrics([part for part in _parts_of(state) if part.report is report])
+            return self.metrics([part for part in parts_of(state) if part.report is report])
 
         self._report = report
 
@@ -321,8 +267,8 @@ class AlgorithmStep:
                     refuse_complex(local.roles.arrays[number].name)
             self._engine(local)
             self._shapes = jax.eval_shape(lambda x: self._start(local, x), local.state_shapes)
-            self._placed = _named(local, self._stored_shardings(local))
-        self._expected = _outline(_named(local, self._shapes))
+            self._placed = with_names(local, self._stored_shardings(local))
+        self._expected = _outline(with_names(local, self._shapes))
         self._steps = steps
         log(self._summary())
 
@@ -331,7 +277,7 @@ class AlgorithmStep:
             return [*map(as_array, created, (shape.dtype for shape in local.state_shapes))]
 
         def start() -> State:
-            return _named(local, self._first_state(local, creation, arrays_of))
+            return with_names(local, self._first_state(local, creation, arrays_of))
 
         self._create = partial(arrays_of, creation)
         created = create_on(
@@ -422,7 +368,7 @@ class AlgorithmStep:
             arrays = one_model(dict(zip(numbers, jax.tree.leaves(part.arrays), strict=True)))
             return local.user_tree(part.argument, [*map(arrays.get, local.roles.state)])
 
-        return merge_modules(jax.tree.map(of_argument, state, is_leaf=_is_part))
+        return merge_modules(jax.tree.map(of_argument, state, is_leaf=is_part))
 
     @lifting_flags
     def map(self, function: Callable[[Tree], Tree], state: StepState) -> StepState:
@@ -434,7 +380,7 @@ class AlgorithmStep:
             state: one argument of the step's state.
         """
         local = self._checked_parts(state)
-        if not _is_part(state):
+        if not is_part(state):
             raise UserError("`map` changes one argument of the state: call it once for each")
         selection = Selection(local.arguments.numbers[str(state.argument)])
         members = sorted(jax.tree.leaves(selection.numbers))
@@ -468,7 +414,7 @@ class AlgorithmStep:
         whole = self._whole(state)
         self._check_last_step()
         with jax.set_mesh(self._first.mesh):
-            metrics = self._metrics(_listed(self._first, whole))
+            metrics = self._metrics(as_list(self._first, whole))
         return {name: float(value) for name, value in metrics.items()}
 
     @lifting_flags
@@ -561,18 +507,18 @@ class AlgorithmStep:
     def _program(self, local: LocalStep) -> MeshStep:
         def step_of_replica(call: Call) -> Tree:
             (state, inputs), _ = restore_static(call)
-            arrays, batch = self._first_local(local, _listed(local, state), inputs)
+            arrays, batch = self._first_local(local, as_list(local, state), inputs)
             return local(arrays, local.inputs_with(inputs.shared, batch))
 
         # JAX cannot find the checks in a client's loop, or leave out the layers around them.
         def on_each_batch(call: Call) -> None:
             (state, inputs), _ = restore_static(call)
             plain = local.on_one_device()
-            arrays, batches = self._checked_batches(local, _listed(local, state), inputs)
+            arrays, batches = self._checked_batches(local, as_list(local, state), inputs)
             jax.lax.map(lambda rows: plain(arrays, plain.inputs_with(inputs.shared, rows)), batches)
 
         plan = StepPlan(
-            shardings=_Shardings(local, self._placed, self._num_examples(local)),
+            shardings=StateShardings(local, self._placed, self._num_examples(local)),
             compilation=local.plan.compilation,
             tolerance=local.plan.tolerance,
             limit=local.plan.limit,
@@ -597,8 +543,8 @@ class AlgorithmStep:
         self, local: LocalStep, state: State, inputs: Inputs
     ) -> tuple[State, list[Tree]]:
         with located():
-            after, outputs = self._advance(local, _listed(local, state), inputs)
-        return _named(local, after), outputs
+            after, outputs = self._advance(local, as_list(local, state), inputs)
+        return with_names(local, after), outputs
 
     # The user's arguments -----------------------------------------------------------------------
 
@@ -627,7 +573,7 @@ class AlgorithmStep:
     def _whole(self, arguments: Tree) -> State:
         """Inverts `_wrapped`. Raises UserError for a state that `init` has not created."""
         self._checked_parts(arguments)
-        parts = _parts_of(arguments)
+        parts = parts_of(arguments)
         arrays = {str(part.argument): part.arrays for part in parts}
         own = next((part.algorithm for part in parts if part.argument == self._owner), None)
         state = State(arrays, own)
@@ -637,7 +583,7 @@ class AlgorithmStep:
 
     def _checked_parts(self, state: Tree) -> LocalStep:
         """Returns the local step of `init`. Raises UserError unless the `state` is from there."""
-        if self._steps is None or not _parts_of(state):
+        if self._steps is None or not parts_of(state):
             raise self._not_from_init()
         return self._first
 
@@ -649,49 +595,9 @@ class AlgorithmStep:
         )
 
 
-class _Shardings(StepShardings):
-    """The shardings of the state, and of any frozen weights among the inputs."""
-
-    def __init__(self, local: LocalStep, state: State, rows: int | None):
-        super().__init__(local.mesh, losses=[], rows=rows, carried=set())
-        self._state = state
-        self._inputs = local.input_shardings
-
-    def of(self, tree: Tree) -> Tree:
-        def of_node(node: Tree) -> Tree:
-            if isinstance(node, State):
-                return self._state
-            unknown = jax.tree.map(lambda _: self.unknown, node)
-            if not isinstance(node, Inputs):
-                return unknown
-            pairs = zip(unknown.shared, self._inputs, strict=True)
-            return unknown._replace(shared=[leaf and (known or leaf) for leaf, known in pairs])
-
-        return jax.tree.map(of_node, tree, is_leaf=lambda node: isinstance(node, State | Inputs))
-
-    def targets_of_argument(self, tree: Tree) -> list[NamedSharding | None]:
-        return self.targets(tree)
-
-
 def _outline(tree: Tree) -> tuple[Tree, list[tuple[int, ...]]]:
     leaves, structure = jax.tree.flatten(tree)
     return structure, [*map(jnp.shape, leaves)]
-
-
-def _is_part(node: Tree) -> bool:
-    return isinstance(node, StepState)
-
-
-def _parts_of(tree: Tree) -> list[StepState]:
-    return [*filter(_is_part, jax.tree.leaves(tree, is_leaf=_is_part))]
-
-
-def _named(local: LocalStep, state: State) -> State:
-    return state._replace(arrays=local.arguments.of(state.arrays))
-
-
-def _listed(local: LocalStep, state: State) -> State:
-    return state._replace(arrays=local.arguments.put(state.arrays, local.state_shapes))
 
 
 def _as_shape(leaf: Tree) -> Tree:

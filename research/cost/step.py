@@ -24,7 +24,7 @@ class Step:
     """A training step, described by the sizes that the formulas need."""
 
     engine: Engine
-    """The functions of the algorithm. The other attributes describe a single model."""
+    """The engine of the algorithm. The other attributes describe a single model."""
     model: Any
     batch: int  # rows of a model, over all devices
     pipeline: PipelineConfig

@@ -9,9 +9,10 @@ import jax
 import jax.numpy as jnp
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import State, traced_creation
+from research.algorithms.around_step import traced_creation
 from research.algorithms.replicated.engine.rule import Rule, unchanged
 from research.algorithms.replicated.engine.step import ReplicatedStep
+from research.algorithms.step_state import State
 from research.base import Tree
 from research.errors import UserError
 from research.learner.stack import Schedule, replica_at

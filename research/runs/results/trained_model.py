@@ -63,7 +63,7 @@ class RecordOptions(Dialect, total=False):
 
 
 class _Ensemble(Protocol):
-    """What the functions of an algorithm also have if it trains an ensemble."""
+    """What the engine of an algorithm also has if it trains an ensemble."""
 
     def predict(self, state: Tree, batch: Tree, /) -> Tree: ...
 

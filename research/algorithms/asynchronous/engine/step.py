@@ -8,7 +8,7 @@ from collections.abc import Callable
 import optax
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import AlgorithmStep, Inputs, State, StepCounter
+from research.algorithms.around_step import AlgorithmStep
 from research.algorithms.asynchronous.engine.parameter_server import GradientRule
 from research.algorithms.asynchronous.engine.server import ServerEngine
 from research.algorithms.proven_update import (
@@ -17,6 +17,7 @@ from research.algorithms.proven_update import (
     check_one_gradient,
     is_schedule,
 )
+from research.algorithms.step_state import Inputs, State, StepCounter
 from research.base import Tree
 from research.errors import UserError
 from research.learner.stack import check_divides

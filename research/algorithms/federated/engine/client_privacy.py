@@ -15,9 +15,9 @@ from typing import Self
 
 import jax
 
-from research.algorithms.around_step import Inputs, State
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.step import FederatedStep, size_of
+from research.algorithms.step_state import Inputs, State
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, choices
 from research.base.spelling import spelled_as_arguments

@@ -25,7 +25,6 @@ import optax
 from jax.extend.core import Jaxpr
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.around_step import CheckedBatches, Inputs, State
 from research.algorithms.batching_step import BatchingStep
 from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.method import (
@@ -43,6 +42,7 @@ from research.algorithms.federated.engine.step_clients import (
     ShortBatches,
     takes_all_steps,
 )
+from research.algorithms.step_state import CheckedBatches, Inputs, State
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.data.federated.cohorts import DeviceExamples, given_round

@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.around_step import AlgorithmStep, Inputs, State, StepCounter
+from research.algorithms.around_step import AlgorithmStep
 from research.algorithms.batching_step import BatchingStep, batch_arguments
 from research.algorithms.local_update import SHARED
 from research.algorithms.private.engine.base import PrivateAlgorithm
@@ -43,6 +43,7 @@ from research.algorithms.private.engine.samples import (
     is_source,
 )
 from research.algorithms.proven_update import BesideSample, ProvenUpdate, check_one_gradient
+from research.algorithms.step_state import Inputs, State, StepCounter
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import SecretInputs

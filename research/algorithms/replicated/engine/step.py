@@ -14,12 +14,13 @@ import jax.numpy as jnp
 import optax
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import AlgorithmStep, CheckedBatches, Inputs, State
+from research.algorithms.around_step import AlgorithmStep
 from research.algorithms.integer_state import mean_of_rows
 from research.algorithms.proven_update import ProvenUpdate, arrays_in, is_schedule
 from research.algorithms.replicated.engine.replicas import Replica, ReplicaEngine, ReplicatedState
 from research.algorithms.replicated.engine.rule import Rule, unchanged
 from research.algorithms.setup import Setup
+from research.algorithms.step_state import CheckedBatches, Inputs, State
 from research.base import Tree
 from research.communication import Replicas
 from research.communication.collective import DEVICE, leaves_by_name
