@@ -2,6 +2,8 @@
 
 A config is a Python file with `experiment = Experiment(...)`. A notebook builds the same object.
 It is immutable, can be stored as JSON, and needs no devices.
+
+`research` and stored configs import the losses and the optimizers from this file.
 """
 
 import contextlib
@@ -70,7 +72,7 @@ from research.errors import UserError
 from research.learner import ModelConfig
 from research.learner.mup import MuP
 from research.learner.objectives import Turn
-from research.losses import (
+from research.losses import (  # noqa: F401
     AbsoluteError,
     BinaryCrossEntropy,
     Contrastive,
@@ -104,7 +106,7 @@ from research.models.huggingface.tensors import check_folder, read_json
 from research.models.specification import Specification
 from research.models.wrapping.compute import ComputeConfig, in_one_place, shares_settings
 from research.models.wrapping.lora import Head, LoRA
-from research.optimizers import (
+from research.optimizers import (  # noqa: F401
     LAMB,
     SGD,
     SOAP,
@@ -132,55 +134,6 @@ from research.pytorch.hub.configs import (
     ConvertedTextConfig,
     converted_config,
 )
-
-__all__ = [
-    "LAMB",
-    "SGD",
-    "SOAP",
-    "AbsoluteError",
-    "Adagrad",
-    "Adam",
-    "AdamW",
-    "ArraysConfig",
-    "BinaryCrossEntropy",
-    "CNNConfig",
-    "CSVConfig",
-    "ChatConfig",
-    "ComputeConfig",
-    "Contrastive",
-    "CrossEntropy",
-    "Experiment",
-    "Head",
-    "HuggingFace",
-    "ImageFolderConfig",
-    "ImagesConfig",
-    "LSTMConfig",
-    "LabeledTextConfig",
-    "LinearConfig",
-    "Lion",
-    "LoRA",
-    "MLPConfig",
-    "MeshConfig",
-    "MuP",
-    "Muon",
-    "Optax",
-    "Optimizer",
-    "ParquetConfig",
-    "PipelineConfig",
-    "PreferenceConfig",
-    "ResNetConfig",
-    "RunConfig",
-    "Shampoo",
-    "ShardingConfig",
-    "SquaredError",
-    "SyntheticConfig",
-    "TableConfig",
-    "TextConfig",
-    "TokensConfig",
-    "TransformerConfig",
-    "Turn",
-    "Yogi",
-]
 
 
 @dataclass(frozen=True)
