@@ -27,6 +27,7 @@ sides, as in PyTorch, so that PyTorch's weights give the same logits.
 """
 
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Literal
 
 import jax
@@ -97,10 +98,10 @@ class ResNet(Model):
         kernel, strides = (3, 1) if self.small else (7, 2)
         self.stem = convolution(config, channels, width, kernel, strides, (None, "embed"), rngs)
         self.stem_norm = normalization(config, width, rngs)
-        self.stage_1 = Stage(config, width, width, 1, rngs)
-        self.stage_2 = Stage(config, width, 2 * width, 2, rngs)
-        self.stage_3 = Stage(config, 2 * width, 4 * width, 2, rngs)
-        self.stage_4 = Stage(config, 4 * width, 8 * width, 2, rngs)
+        self.stage_1 = Stage(config, width, width, rngs)
+        self.stage_2 = Stage(config, width, 2 * width, rngs)
+        self.stage_3 = Stage(config, 2 * width, 4 * width, rngs)
+        self.stage_4 = Stage(config, 4 * width, 8 * width, rngs)
         self.output = nnx.Linear(
             8 * width,
             specification.outputs,
@@ -131,30 +132,35 @@ class ResNet(Model):
 class Stage(nnx.Module):
     """Two residual blocks at one resolution."""
 
-    def __init__(
-        self, config: ResNetConfig, fan_in: int, fan_out: int, strides: int, rngs: nnx.Rngs
-    ):
-        self.first = Block(config, fan_in, fan_out, strides, rngs)
-        self.second = Block(config, fan_out, fan_out, 1, rngs)
+    def __init__(self, config: ResNetConfig, fan_in: int, fan_out: int, rngs: nnx.Rngs):
+        self.dtype = jnp.dtype(config.dtype)
+        self.first = Block(config, fan_in, fan_out, rngs)
+        self.second = Block(config, fan_out, fan_out, rngs)
 
     def __call__(self, x: jax.Array, train: bool) -> jax.Array:
-        return self.second(self.first(x, train), train)
+        for block in self.first, self.second:
+            x = constrain(block(x, train).astype(self.dtype), "batch", None, None, None)
+        return x
 
 
 class Block(nnx.Module):
-    """`relu(normalize(W_2 * relu(normalize(W_1 * x))) + shortcut(x))` with 3x3 convolutions."""
+    """`relu(normalize(W_2 * relu(normalize(W_1 * x))) + shortcut(x))` with 3x3 convolutions.
+
+    If it adds channels, it halves the image. Its shortcut then is a convolution, unless it `pads`.
+    """
 
     def __init__(
-        self, config: ResNetConfig, fan_in: int, fan_out: int, strides: int, rngs: nnx.Rngs
+        self, config: ResNetConfig, fan_in: int, fan_out: int, rngs: nnx.Rngs, pads: bool = False
     ):
-        self.dtype = jnp.dtype(config.dtype)
+        self.added = fan_out - fan_in
+        strides = 2 if self.added else 1
         # The mesh axis `tensor` splits the channels between the two convolutions, but not those of
         # the residual stream.
         self.first = convolution(config, fan_in, fan_out, 3, strides, ("embed", "mlp"), rngs)
         self.first_norm = normalization(config, fan_out, rngs)
         self.second = convolution(config, fan_out, fan_out, 3, 1, ("mlp", "embed"), rngs)
         self.second_norm = normalization(config, fan_out, rngs)
-        self.projects = strides != 1 or fan_in != fan_out
+        self.projects = self.added > 0 and not pads
         if self.projects:
             self.shortcut = convolution(config, fan_in, fan_out, 1, strides, ("embed", None), rngs)
             self.shortcut_norm = normalization(config, fan_out, rngs)
@@ -165,8 +171,9 @@ class Block(nnx.Module):
         residual = normalize(self.second_norm, self.second(residual), train)
         if self.projects:
             x = normalize(self.shortcut_norm, self.shortcut(x), train)
-        x = nnx.relu(residual + x).astype(self.dtype)
-        return constrain(x, "batch", None, None, None)
+        elif self.added:
+            x = jnp.pad(x[:, ::2, ::2], ((0, 0), (0, 0), (0, 0), (self.added // 2,) * 2))
+        return nnx.relu(residual + x)
 
 
 def normalization(
@@ -260,8 +267,8 @@ class CifarResNet(Model):
         self.stem = convolution(layers, channels, width, 3, 1, (None, "embed"), rngs)
         self.stem_norm = normalization(layers, width, rngs)
         widths = [width * 2**stage for stage in range(3) for _ in range(config.depth // 6)]
-        pairs = enumerate(zip([width, *widths], widths, strict=False))
-        self.body = nnx.Dict({f"block_{i}": CifarBlock(layers, *pair, rngs) for i, pair in pairs})
+        blocks = [Block(layers, *pair, rngs, pads=True) for pair in pairwise([width, *widths])]
+        self.body = nnx.Dict({f"block_{index}": block for index, block in enumerate(blocks)})
         self.output = nnx.Linear(
             4 * width,
             specification.outputs,
@@ -283,23 +290,3 @@ class CifarResNet(Model):
             x = constrain(x.astype(self.config.dtype), "batch", None, None, None)
             x = self.body[f"block_{index}"](x, train)
         return constrain(self.output(x.astype(jnp.float32).mean(axis=(1, 2))), "batch", None)
-
-
-class CifarBlock(nnx.Module):
-    """A residual block. If it doubles the channels, it halves the image."""
-
-    def __init__(self, config: ResNetConfig, fan_in: int, fan_out: int, rngs: nnx.Rngs):
-        self.added = fan_out - fan_in
-        strides = 2 if self.added else 1
-        self.first = convolution(config, fan_in, fan_out, 3, strides, ("embed", "mlp"), rngs)
-        self.first_norm = normalization(config, fan_out, rngs)
-        self.second = convolution(config, fan_out, fan_out, 3, 1, ("mlp", "embed"), rngs)
-        self.second_norm = normalization(config, fan_out, rngs)
-
-    def __call__(self, x: jax.Array, train: bool) -> jax.Array:
-        residual = nnx.relu(normalize(self.first_norm, self.first(x), train))
-        residual = constrain(residual, "batch", None, None, "mlp")
-        residual = normalize(self.second_norm, self.second(residual), train)
-        if self.added:
-            x = jnp.pad(x[:, ::2, ::2], ((0, 0), (0, 0), (0, 0), (self.added // 2,) * 2))
-        return nnx.relu(residual + x)
