@@ -19,8 +19,5 @@ class Scoped[Record: tuple[Any, ...]]:
     @contextmanager
     def changed(self, **fields: Any) -> Iterator[Record]:
         """Yields the record with these `fields`, which holds in this context."""
-        token = self._variable.set(self.now._replace(**fields))  # type: ignore[attr-defined]
-        try:
+        with self._variable.set(self.now._replace(**fields)):  # type: ignore[attr-defined]
             yield self.now
-        finally:
-            self._variable.reset(token)

@@ -73,7 +73,7 @@ def trained_parameters(parameters: Tree, state: Tree, lists: StackedLists = NO_L
     """
     for found in averages_in(state):
         return jax.tree.map(lambda a, w: a.astype(w.dtype), found.average, parameters)
-    structures = {jax.tree.structure(each.z) for each in _schedule_free_states(state)}
+    structures = {jax.tree.structure(each.z) for each in _nodes_of(ScheduleFreeState, state)}
     if structures - {jax.tree.structure(parameters)}:  # it may train only some layers of a stack
         return lists.unstacking(schedule_free_parameters)(parameters, state)
     return schedule_free_parameters(parameters, state)
@@ -81,19 +81,18 @@ def trained_parameters(parameters: Tree, state: Tree, lists: StackedLists = NO_L
 
 def averages_in(state: Tree) -> list[AverageState]:
     """Returns the moving averages in the state of an optimizer or of an algorithm."""
-    nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, AverageState))
-    return [node for node in nodes if isinstance(node, AverageState)]
+    return _nodes_of(AverageState, state)
 
 
 def is_schedule_free(state: Tree) -> bool:
     """Returns whether `state` is that of a schedule-free optimizer."""
-    return bool(_schedule_free_states(state))
+    return bool(_nodes_of(ScheduleFreeState, state))
 
 
 def schedule_free_parameters(parameters: Tree, state: Tree) -> Tree:
     """Returns the parameters x to evaluate, from the `parameters` y and the optimizer's `state`.
     For other optimizers, these are the `parameters` themselves."""
-    groups = _schedule_free_states(state)
+    groups = _nodes_of(ScheduleFreeState, state)
     own = {path: s._replace(z=z) for s in groups for path, z in jax.tree.leaves_with_path(s.z)}
 
     def evaluated(path: KeyPath, y: jax.Array) -> jax.Array:
@@ -104,8 +103,6 @@ def schedule_free_parameters(parameters: Tree, state: Tree) -> Tree:
     return jax.tree.map_with_path(evaluated, parameters)
 
 
-def _schedule_free_states(state: Tree) -> list[ScheduleFreeState]:
-    def is_found(node: Any) -> bool:
-        return isinstance(node, ScheduleFreeState)
-
-    return [node for node in jax.tree.leaves(state, is_leaf=is_found) if is_found(node)]
+def _nodes_of[Node](kind: type[Node], state: Tree) -> list[Node]:
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, kind))
+    return [node for node in nodes if isinstance(node, kind)]

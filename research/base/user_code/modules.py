@@ -412,13 +412,11 @@ class SavedLoader(FileLoader):
             ) from None
 
     def _execute(self, tree: ast.Module, module: ModuleType) -> None:
-        script, token = self.script or Script(), _is_loading.set(True)
-        try:
+        script = self.script or Script()
+        with _is_loading.set(True):
             vars(module).update(script.variables())
             exec(compile(tree, self.file, "exec", dont_inherit=True), vars(module))
             vars(module).update(script.variables())  # statements may have set earlier values
-        finally:
-            _is_loading.reset(token)
 
 
 class _TrainsAgain(BaseException):

@@ -95,14 +95,11 @@ def check_context(config: TransformerSettings, length: int) -> None:
         raise refusal(config.attention, Obstacle(reason, "--model.context-parallelism all_to_all"))
     if parts == 1 or length % chunks == 0:
         return
-    below = length - length % chunks
-    above = below + chunks
-    nearest = f"{below} or {above}" if below else f"{above}"
     smaller = math.gcd(parts, length // halves if length % halves == 0 else 1)
     product = f"{parts} × 2 chunks = {chunks}" if halves == 2 else f"{parts}"
     raise UserError(
         f"context {product} does not divide the sequence of {length} tokens: use --data.context "
-        f"{nearest}, or --mesh.context {smaller}"
+        f"{multiples_near(length, chunks)}, or --mesh.context {smaller}"
     )
 
 

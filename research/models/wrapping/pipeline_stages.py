@@ -21,7 +21,7 @@ from flax.nnx.traversals import flatten_mapping
 
 from research.base import Tree
 from research.errors import UserError, located
-from research.models.model import LAYERS, Extras, report
+from research.models.model import Extras, report
 from research.models.stacks.blocks import (
     Blocks,
     LayerNumber,
@@ -40,6 +40,7 @@ from research.parallel.layer_stacks.find import (
     repeated_members,
     stacks_by_shape,
 )
+from research.parallel.layer_stacks.paths import keys_of
 from research.parallel.layer_stacks.rows import LayerOrder, arranged, rows_of
 from research.parallel.layer_stacks.stacks import Stack, is_below
 from research.parallel.pipelines.graph import layer_scope
@@ -233,9 +234,7 @@ def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
             check_enough_layers(stack_of(module).name or path_text(path), count, stages, rounds)
 
 
-def into_rounds(
-    parameters: Tree, rounds: int, blocks: Path = (LAYERS,), order: LayerOrder = ()
-) -> Tree:
+def into_rounds(parameters: Tree, rounds: int, blocks: Path, order: LayerOrder = ()) -> Tree:
     """Turns the `blocks` [layers, ...] into [rounds, layers per round, ...], in this `order`."""
 
     def reshape(leaf: jax.Array) -> jax.Array:
@@ -245,9 +244,7 @@ def into_rounds(
     return _map_at(reshape, parameters, blocks) if rounds > 1 or order else parameters
 
 
-def out_of_rounds(
-    parameters: Tree, rounds: int, blocks: Path = (LAYERS,), order: LayerOrder = ()
-) -> Tree:
+def out_of_rounds(parameters: Tree, rounds: int, blocks: Path, order: LayerOrder = ()) -> Tree:
     """Inverts `into_rounds`."""
 
     def reshape(leaf: jax.Array) -> jax.Array:
@@ -257,11 +254,8 @@ def out_of_rounds(
 
 
 def _map_at(function: Any, tree: Tree, path: Path) -> Tree:
-    def apply(keys: tuple[Any, ...], leaf: jax.Array) -> jax.Array:
-        is_below = (
-            bool(path) and tuple(getattr(key, "key", None) for key in keys[: len(path)]) == path
-        )
-        return function(leaf) if is_below else leaf
+    def apply(keys: Path, leaf: jax.Array) -> jax.Array:
+        return function(leaf) if path and is_below(keys_of(keys), path) else leaf
 
     return jax.tree_util.tree_map_with_path(apply, tree)
 

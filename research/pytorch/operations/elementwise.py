@@ -47,6 +47,7 @@ UNARY: dict[str, Callable[[Array], Array]] = {
     "log10": jnp.log10,
     "log1p": jnp.log1p,
     "log2": jnp.log2,
+    "log_sigmoid": jax.nn.log_sigmoid,
     "logical_not": jnp.logical_not,
     "neg": jnp.negative,
     "reciprocal": jnp.reciprocal,
@@ -211,11 +212,6 @@ def _elu(x: Array, alpha: float, scale: float, input_scale: float) -> Array:
 @rule("softplus")
 def _softplus(x: Array, beta: float, threshold: float) -> Array:
     return jnp.where(beta * x > threshold, x, jax.nn.softplus(beta * x) / beta)
-
-
-@rule("log_sigmoid")
-def _log_sigmoid(x: Array) -> Array:
-    return jax.nn.log_sigmoid(x)
 
 
 @rule("gelu")
