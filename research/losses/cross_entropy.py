@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from research.errors import UserError
 from research.losses.loss import Batch, TargetLoss
@@ -76,6 +77,6 @@ class BinaryCrossEntropy(TargetLoss):
     ) -> tuple[jax.Array, dict[str, jax.Array], jax.Array | None]:
         """Returns the terms for `outputs` and `targets` [batch, ...] of the same size."""
         logits, targets = like_targets(outputs, targets), targets.astype(jnp.float32)
-        losses = jnp.maximum(logits, 0) - logits * targets + jnp.log1p(jnp.exp(-jnp.abs(logits)))
+        losses = optax.sigmoid_binary_cross_entropy(logits, targets)
         correct = ((logits > 0) == (targets > 0.5)).astype(jnp.float32)
         return losses, {"accuracy": correct}, None

@@ -75,6 +75,14 @@ def test_sums_follow_the_definition(name: str) -> None:
         np.testing.assert_allclose(each.loss, expected.sum(1), rtol=1e-5)
 
 
+def test_the_gradient_of_binary_cross_entropy_is_the_probability_minus_the_target() -> None:
+    """A linear model or a new head begins with logits of exactly 0."""
+    logits, answers = np.float32([0, 0, -100, 100, 2]), np.array([False, True, True, False, True])
+    gradient = jax.grad(lambda z: BinaryCrossEntropy().totals(z, {"targets": answers}).loss)(logits)
+    expected = 1 / (1 + np.exp(-logits.astype(float))) - answers
+    np.testing.assert_allclose(gradient, expected, atol=1e-6)  # the rounding of float32
+
+
 @pytest.mark.parametrize("name", CASES)
 def test_padding_changes_nothing(name: str) -> None:
     loss, outputs, targets, _ = CASES[name]
