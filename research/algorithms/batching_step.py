@@ -4,6 +4,7 @@ The user passes whole data sets in the place of the batch. A step that draws fro
 that its ε holds.
 """
 
+import re
 from collections.abc import Sequence
 from functools import cache
 
@@ -20,7 +21,7 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
 from research.privacy.brought_arrays import Program, origins_in_programs
-from research.privacy.origins import unknown_reason
+from research.privacy.origins import MOST_NAMES, unknown_reason
 
 
 def batch_arguments(local: LocalStep) -> list[int]:
@@ -31,6 +32,12 @@ def batch_arguments(local: LocalStep) -> list[int]:
 
 def _shapes_of_batch(local: LocalStep) -> list[Tree]:
     return [local.user_tree(position, local.state_shapes) for position in batch_arguments(local)]
+
+
+def _name_in_waiver(origin: str) -> str:
+    """Returns `table` for "the array `table` in the step". Any other origin is its own name."""
+    variable = re.match(r"the array `([^`]+)`", origin)
+    return variable[1] if variable else origin
 
 
 class BatchingStep(AlgorithmStep):
@@ -86,7 +93,7 @@ class BatchingStep(AlgorithmStep):
         return examples
 
     def _privacy_violations(
-        self, seed: int | None, public_weights: bool, accept: str | Sequence[str]
+        self, seed: int | None, public_weights: bool | Sequence[str], accept: str | Sequence[str]
     ) -> tuple[str, ...]:
         """Returns the reasons why ε does not hold. Raises UserError unless they are accepted."""
         fixes = {}  # by their causes
@@ -94,14 +101,23 @@ class BatchingStep(AlgorithmStep):
             fixes["with a seed, anybody can repeat the noise, so ε does not hold"] = (
                 "leave out the seed"
             )
-        if not public_weights and (unknown := self._unknown_arrays()):
+        if unknown := self._without_waiver(public_weights):
+            names = [*dict.fromkeys(map(_name_in_waiver, unknown))]
             fixes[f"ε may not hold, because {unknown_reason(unknown)}"] = (
-                "if they did, give `batches` public_weights=True"
+                f"if they did, add {names[:MOST_NAMES]} to the `public_weights` of `batches`, or "
+                "declare all arrays with public_weights=True"
             )
         with accepting([accept] if isinstance(accept, str) else accept):
             for cause, fix in fixes.items():
                 refuse_unless_accepted("simulated-privacy", cause, fix)
         return tuple(fixes)
+
+    def _without_waiver(self, public_weights: bool | Sequence[str]) -> list[str]:
+        """Returns the `_unknown_arrays` that the user has not declared public."""
+        if isinstance(public_weights, bool):
+            return [] if public_weights else self._unknown_arrays()
+        waived = [public_weights] if isinstance(public_weights, str) else public_weights
+        return [each for each in self._unknown_arrays() if _name_in_waiver(each) not in waived]
 
     def _unknown_arrays(self) -> list[str]:
         """Returns the names of the arrays whose origin ε does not cover, as a run finds them."""

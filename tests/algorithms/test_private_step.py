@@ -1,5 +1,7 @@
 """`research.jit(algorithm=DPSGD(...))` clips, adds noise, counts ε, and refuses every leak."""
 
+import ast
+import re
 import shutil
 
 import equinox as eqx
@@ -280,6 +282,20 @@ def test_an_array_of_unknown_origin_needs_a_declaration(function, create, others
     step.batches(state, DATA, steps=1, accept="simulated-privacy")
     assert step.metrics(state)["epsilon_holds"] == 0
     step.batches(state, DATA, steps=1, public_weights=True)
+    assert "epsilon_holds" not in step.metrics(state)
+
+
+def test_a_waiver_covers_only_the_arrays_that_it_names():
+    private = DPSGD(noise_multiplier=2.0)
+    step = research.jit(
+        lambda w, x, y: descend(w, x - MEAN - y), algorithm=private, mesh={"data": 1}
+    )
+    state = step.init(lambda: WEIGHTS, DATA[:8], MEAN + 1)
+    with pytest.raises(UserError, match="WEIGHTS") as refusal:
+        step.batches(state, DATA, steps=1, public_weights=["MEAN"])
+    assert "MEAN" not in str(refusal.value)
+    advised = ast.literal_eval(re.search(r"add (\[.*\]) to", str(refusal.value))[1])
+    step.batches(state, DATA, steps=1, public_weights=["MEAN", *advised])
     assert "epsilon_holds" not in step.metrics(state)
 
 

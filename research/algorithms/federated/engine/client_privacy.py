@@ -148,7 +148,7 @@ class PrivateRounds(FederatedStep):
         state: Tree,
         *clients: Tree,
         steps: int,
-        public_weights: bool = False,
+        public_weights: bool | Sequence[str] = False,
         accept: str | Sequence[str] = (),
     ) -> Iterator[Tree]:
         """Returns an iterator over Poisson samples of your clients, for the rounds that remain.
@@ -161,8 +161,8 @@ class PrivateRounds(FederatedStep):
             *clients: all clients, as in `{0: examples, 7: examples}`. If the step's batch has
                 several arguments, give such a dict for each, and get tuples.
             steps: the number of rounds of the whole training.
-            public_weights: whether the arrays that `create` and the step bring along, such as
-                pretrained weights, have never seen the data of the `clients`.
+            public_weights: the names of the arrays that `create` and the step bring along, such
+                as pretrained weights, and that have never seen your data. True stands for all.
             accept: `simulated-privacy`, to train although ε does not hold, as with a `seed`.
 
         Raises:

@@ -159,7 +159,7 @@ class PrivateStep(BatchingStep):
         *data: Tree,
         steps: int,
         transform: Transform | None = None,
-        public_weights: bool = False,
+        public_weights: bool | Sequence[str] = False,
         accept: str | Sequence[str] = (),
     ) -> Iterator[Tree]:
         """Returns an iterator over Poisson samples of your data, for the steps that remain. With
@@ -177,8 +177,8 @@ class PrivateStep(BatchingStep):
             steps: the number of steps of the whole training.
             transform: a function of one example and a NumPy generator that returns the changed
                 example, as for an augmentation. The generator has a secret seed.
-            public_weights: whether the arrays that `create` and the step bring along, such as
-                pretrained weights, have never seen the `data`.
+            public_weights: the names of the arrays that `create` and the step bring along, such
+                as pretrained weights, and that have never seen your data. True stands for all.
             accept: `simulated-privacy`, to train although ε does not hold, as with a `seed`.
 
         Raises:
