@@ -5,7 +5,7 @@ import io
 from unittest.mock import patch
 
 from research.runs.storage.metric_names import METRICS
-from research.tools.cli.commands import COMMANDS
+from research.tools.cli.main import COMMANDS
 from research.tools.cli.main import main as research
 
 WIDTH = "88"
@@ -16,7 +16,7 @@ def command_page() -> str:
     """Returns a page with the help text of every command."""
     lines = ["# Commands: all options of `research`", ""]
     lines += ["Settings of a run have [pages of their own](options/index.md).", ""]
-    for command, (_, text) in COMMANDS.items():
+    for command, (_, _, text) in COMMANDS.items():
         lines += [f"## `research {command}`", "", f"{text[0].upper()}{text[1:]}.", ""]
         lines += ["```text", help_text(command), "```", ""]
     return "\n".join(lines)

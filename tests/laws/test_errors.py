@@ -157,7 +157,7 @@ OF_ALGORITHMS = [
     ),
     (
         "scaffold --algorithm.sampling poisson",
-        "invalid choice 'poisson' for argument '--algorithm.",
+        "--algorithm.sampling must be uniform or ",
     ),
     ("scaffold", "and --optimizer is adamw: use --optimizer sgd, or --algorithm fedavg"),
     # Private

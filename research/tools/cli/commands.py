@@ -1,4 +1,4 @@
-"""The table of subcommands, their shared arguments, and those that use a run or inspect a step.
+"""The shared arguments of subcommands, and the subcommands that use a run or inspect a step.
 
 `research evaluate`, `predict`, `sample` and `export` use a trained model. `predict` writes its
 predictions for new records as CSV. `research inspect` shows memory and communication of a step.
@@ -35,44 +35,6 @@ from research.tools.cli.options import Parser, change, number, override, path, p
 
 if TYPE_CHECKING:
     from research.runs.plots.inspection import InspectionView
-
-GROUPS = {
-    "train": {
-        "new": ("FILE", "write a config to start from"),
-        "tokenize": ("SOURCE ...", "prepare texts that are larger than memory"),
-        "train": ("CONFIG", "train a model from a config file"),
-        "resume": ("RUN", "continue a run from its newest checkpoint"),
-        "branch": ("RUN", "train a new run from any kept step of a run"),
-        "rewind": ("RUN", "take a run back to a kept step, in its own folder"),
-        "launch": ("-- train CONFIG", "train with several processes, or `-- python SCRIPT`"),
-        "sweep": ("CONFIG", "train it or a script with every combination of values"),
-        "federate": ("prepare CONFIG", "train across owners who keep their data"),
-        "reproduce": ("NAME", "repeat a paper's experiment; without NAME, list them"),
-    },
-    "look": {
-        "data": ("CONFIG", "show or write the schema of the data"),
-        "check": ("CONFIG", "find mistakes that change results on several devices"),
-        "doctor": ("[FOLDER]", "test hosts, devices, network and disk of a cluster"),
-        "inspect": ("CONFIG", "show a step's memory and collectives, or a trace"),
-        "plan": ("CONFIG", "find the fastest mesh for a number of GPUs"),
-        "evaluate": ("RUN", "compute metrics on the test split, or on a new file"),
-        "predict": ("RUN", "predict classes or values for a new file or folder"),
-        "sample": ("RUN", "generate text with a trained language model"),
-    },
-    "compare": {
-        "compare": ("FILE", "train several methods on equal terms"),
-        "runs": ("[FOLDER]", "list runs, best first, and write their pages"),
-        "plot": ("RUN ...", "draw the curves of several runs into one picture"),
-        "board": ("[FOLDER]", "show the pages of runs in a browser"),
-    },
-    "share and clean up": {
-        "export": ("RUN", "write a trained model for programs without Reigen"),
-        "clean": ("[--remove]", "list or remove what killed runs left in memory"),
-    },
-}
-"""The commands in the order of the help, each with its argument and its purpose."""
-
-COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 
 MAX_DEVICES = 2**16
 
@@ -391,7 +353,7 @@ def read_target(
 ) -> tuple[Path, argparse.Namespace, list[str]]:
     """Returns the CONFIG or RUN, the options of the command, and the remaining arguments, which
     change fields of the experiment."""
-    argument = COMMANDS[command][0]
+    argument = parser.argument
     if argument == "RUN":
         parser.add_argument(
             "--trust",

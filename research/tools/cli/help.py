@@ -10,18 +10,18 @@ Each option is shown with its value in this config. Records that are not chosen 
 """
 
 import argparse
+import functools
 import inspect
 import re
 import shutil
-import sys
 import textwrap
 import typing
-from collections.abc import Iterator
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import is_dataclass
 from typing import Any
 
-from research.base.configuration import choices_of, field_types, nearest, option_name, value_text
+from research.base.configuration import choices_of, nearest, option_name, value_text
 from research.errors import UserError
+from research.tools.cli.fields import Option, options_of
 
 
 class HelpFormatter(argparse.HelpFormatter):
@@ -36,20 +36,6 @@ class HelpFormatter(argparse.HelpFormatter):
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
         return "\n".join(indent + line for line in self._split_lines(text, width - len(indent)))
-
-
-def print_help(text: str) -> None:
-    """Prints `text`. On a terminal, options have a color, and titles are bold."""
-    if not sys.stdout.isatty():
-        print(text, end="")
-        return
-    from rich.console import Console
-    from rich.text import Text
-
-    colored = Text(text)
-    colored.highlight_regex(r"(?<![\w-])--?[a-z][\w.-]*", "cyan")
-    colored.highlight_regex(r"(?m)^\w.*:$", "bold")
-    Console().print(colored, soft_wrap=True, end="")
 
 
 COMMON = {
@@ -67,31 +53,17 @@ COMMON = {
 algorithm has are common too."""
 
 
-@dataclass(frozen=True)
-class Option:
-    """An option of a config."""
-
-    flag: str
-    value: str
-    """Value in the config, as written on the command line."""
-    text: str
-    names: tuple[str, ...]
-    """All values, if the option accepts a name."""
-    is_common: bool
-
-    @property
-    def section(self) -> str:
-        """Name of the part of the experiment that has this option."""
-        return self.flag.removeprefix("--").partition(".")[0]
-
-
 def print_options(experiment: Any, topic: str = "") -> None:
     """Prints the options of `experiment` that belong to a `topic`: a section, `all`, or a part of
     an option's name. Prints the common ones without a topic.
 
     Raises UserError for a topic without options.
     """
-    options = list(options_of(experiment))
+    options = [
+        option
+        for option in options_of(experiment).values()
+        if choices_of(option.annotation) or not is_dataclass(option.value)
+    ]
     sections = sorted(dict.fromkeys(each.section for each in options), key=_position)
     shown = _select(options, topic, sections)
     parser = argparse.ArgumentParser(
@@ -102,36 +74,17 @@ def print_options(experiment: Any, topic: str = "") -> None:
         for option in shown:
             if option.section == section:
                 text = _explanation(option, is_short=not topic).replace("%", "%%")
-                group.add_argument(option.flag, metavar=option.value, help=text)
+                group.add_argument(option.flag, metavar=_value_text(option), help=text)
     if not topic:
         parser.epilog = (
             f"These are {len(shown)} of {len(options)} options, with their values in this run. "
             f"--help SECTION shows a section: {', '.join(sections)}. --help WORD shows all options "
             "with this word in their names, and --help all shows everything."
         )
-    print_help(parser.format_help())
+    parser.print_help()
 
 
-def options_of(record: Any, prefix: str = "--") -> Iterator[Option]:
-    """Yields the options of an experiment, or of a part of it whose options start with `prefix`."""
-    types, texts = field_types(type(record)), documentation(type(record))
-    section = prefix.removeprefix("--").partition(".")[0]
-    own = inspect.get_annotations(type(record)) if prefix == "--algorithm." else {}
-    for field in fields(record):
-        value, flag = getattr(record, field.name), prefix + field.name.replace("_", "-")
-        names = tuple(choices_of(types[field.name]))
-        if names or not is_dataclass(value):
-            yield Option(
-                flag,
-                option_name(value) if is_dataclass(value) else value_text(value),
-                texts.get(field.name, ""),
-                names or _literals(types[field.name]),
-                field.name in own or field.name in COMMON.get(section, COMMON),
-            )
-        if is_dataclass(value):
-            yield from options_of(value, f"{flag}.")
-
-
+@functools.cache
 def documentation(record: type) -> dict[str, str]:
     """Returns the explanation of each field of a dataclass: the string below it in the source."""
     from docstring_parser import parse_from_object
@@ -147,9 +100,20 @@ def _position(section: str) -> int:
     return [*COMMON, section].index(section)
 
 
+def _is_common(option: Option) -> bool:
+    record = option.path.rpartition(".")[0]
+    is_own = record == "algorithm" and option.name in inspect.get_annotations(option.owner)
+    return is_own or option.name in COMMON.get(record.partition(".")[0], COMMON)
+
+
+def _value_text(option: Option) -> str:
+    """Returns the value in the config, as written on the command line."""
+    return option_name(option.value) if is_dataclass(option.value) else value_text(option.value)
+
+
 def _select(options: list[Option], topic: str, sections: list[str]) -> list[Option]:
     if not topic:
-        return [option for option in options if option.is_common]
+        return [option for option in options if _is_common(option)]
     word = topic.strip("-").replace("_", "-")
     found = [o for o in options if word == "all" or f"{o.flag}.".startswith(f"--{word}.")]
     found = found or [o for o in options if word in o.flag]
@@ -162,8 +126,11 @@ def _select(options: list[Option], topic: str, sections: list[str]) -> list[Opti
 def _explanation(option: Option, is_short: bool) -> str:
     """Returns the text of an option, with the other names that it accepts. The short form has the
     first sentence only."""
-    text = re.split(r"(?<=[^.]\.) (?=\D)", option.text)[0] if is_short else option.text
-    others = [name for name in option.names if name != option.value]
+    text = documentation(option.owner).get(option.name, "")
+    if is_short:
+        text = re.split(r"(?<=[^.]\.) (?=\D)", text)[0]
+    names = choices_of(option.annotation) or literals_of(option.annotation)
+    others = [name for name in names if name != _value_text(option)]
     if not others:
         return text
     if is_short and len(others) > 8:
@@ -171,7 +138,7 @@ def _explanation(option: Option, is_short: bool) -> str:
     return f"{text} Others: {', '.join(others)}."
 
 
-def _literals(annotation: Any) -> tuple[str, ...]:
+def literals_of(annotation: Any) -> tuple[str, ...]:
     """Returns the names that a field of type `Literal` accepts."""
     members = [annotation, *typing.get_args(annotation)]
     literals = [each for each in members if typing.get_origin(each) is typing.Literal]

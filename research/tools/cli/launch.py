@@ -178,8 +178,7 @@ def _launch_engine(options: argparse.Namespace, words: list[str]) -> int:
             "ray -- train CONFIG`"
         )
     command, target = words[:2]
-    parser = Parser(prog="research launch", allow_abbrev=False, add_help=False)
-    own, fields = read_options(parser, words)
+    own, fields = read_options(Parser("research launch"), words)
     from research.deployment.actors import run as engine
     from research.deployment.actors.ray_engine import Options
     from research.runs.branches import Fork

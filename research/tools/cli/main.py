@@ -28,11 +28,10 @@ from research.hosts.group import failures
 from research.hosts.launcher.launch import SCRIPT
 from research.hosts.launcher.output import tolerant_output
 from research.hosts.launcher.supervision import is_elastic, next_command
-from research.tools.cli.commands import COMMANDS, GROUPS, evaluate, export, inspect, predict, sample
+from research.tools.cli.commands import evaluate, export, inspect, predict, sample
 from research.tools.cli.doctor import doctor
 from research.tools.cli.experiments import compare, reproduce, sweep
 from research.tools.cli.federate import federate
-from research.tools.cli.help import print_help
 from research.tools.cli.launch import launch
 from research.tools.cli.options import Parser
 from research.tools.cli.preflight import check, plan
@@ -40,6 +39,44 @@ from research.tools.cli.prepare import data, new, tokenize
 from research.tools.cli.runs import board, clean, plot, runs
 from research.tools.cli.script import run_script
 from research.tools.cli.train import rewind, stand_by, train
+
+GROUPS = {
+    "train": {
+        "new": (new, "FILE", "write a config to start from"),
+        "tokenize": (tokenize, "SOURCE ...", "prepare texts that are larger than memory"),
+        "train": (train, "CONFIG", "train a model from a config file"),
+        "resume": (train, "RUN", "continue a run from its newest checkpoint"),
+        "branch": (train, "RUN", "train a new run from any kept step of a run"),
+        "rewind": (rewind, "RUN", "take a run back to a kept step, in its own folder"),
+        "launch": (launch, "-- train CONFIG", "train in several processes, or `-- python SCRIPT`"),
+        "sweep": (sweep, "CONFIG", "train it or a script with every combination of values"),
+        "federate": (federate, "prepare CONFIG", "train across owners who keep their data"),
+        "reproduce": (reproduce, "NAME", "repeat a paper's experiment; without NAME, list them"),
+    },
+    "look": {
+        "data": (data, "CONFIG", "show or write the schema of the data"),
+        "check": (check, "CONFIG", "find mistakes that change results on several devices"),
+        "doctor": (doctor, "[FOLDER]", "test hosts, devices, network and disk of a cluster"),
+        "inspect": (inspect, "CONFIG", "show a step's memory and collectives, or a trace"),
+        "plan": (plan, "CONFIG", "find the fastest mesh for a number of GPUs"),
+        "evaluate": (evaluate, "RUN", "compute metrics on the test split, or on a new file"),
+        "predict": (predict, "RUN", "predict classes or values for a new file or folder"),
+        "sample": (sample, "RUN", "generate text with a trained language model"),
+    },
+    "compare": {
+        "compare": (compare, "FILE", "train several methods on equal terms"),
+        "runs": (runs, "[FOLDER]", "list runs, best first, and write their pages"),
+        "plot": (plot, "RUN ...", "draw the curves of several runs into one picture"),
+        "board": (board, "[FOLDER]", "show the pages of runs in a browser"),
+    },
+    "share and clean up": {
+        "export": (export, "RUN", "write a trained model for programs without Reigen"),
+        "clean": (clean, "[--remove]", "list or remove what killed runs left in memory"),
+    },
+}
+"""The commands in the order of the help, each with its function, its argument and its purpose."""
+
+COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 
 STAND_BY = "stand-by"
 """Internal command, with which a supervisor starts standby workers."""
@@ -127,61 +164,35 @@ def _end_output() -> None:
 
 def _run(arguments: list[str]) -> int:
     if not arguments or arguments[0] in ("-h", "--help"):
-        print_help(_help())
+        _print_help()
         return 0 if arguments else _failed("no command was given", 2)
     if arguments[0] == "--version":
         print(_version())
         return 0
     command, *rest = arguments
-    if command not in COMMANDS and command not in (STAND_BY, SCRIPT):
+    internal = {SCRIPT: (run_script, "", ""), STAND_BY: (_stand_by, "", "")}
+    if command not in COMMANDS and command not in internal:
         raise UserError(f"there is no command `{command}`: {nearest(command, list(COMMANDS))}")
-    argument, text = COMMANDS.get(command, ("", ""))
+    function, argument, text = (COMMANDS | internal)[command]
     words = ["[options]", argument] if argument.startswith("--") else [argument, "[options]"]
-    parser = Parser(
-        prog=f"research {command}",
-        description=text,
-        usage=" ".join(["research", command, *words]),
-        allow_abbrev=False,
-        add_help=False,
-    )
-    special = {
-        "rewind": rewind,
-        "launch": launch,
-        "evaluate": evaluate,
-        "predict": predict,
-        "data": data,
-        "sample": sample,
-        "export": export,
-        "check": check,
-        "doctor": doctor,
-        "inspect": inspect,
-        "plan": plan,
-        "reproduce": reproduce,
-        "new": new,
-        "tokenize": tokenize,
-        "sweep": sweep,
-        "compare": compare,
-        "federate": federate,
-        "runs": runs,
-        "plot": plot,
-        "board": board,
-        "clean": clean,
-        SCRIPT: run_script,
-        STAND_BY: _stand_by,
-    }
+    usage = " ".join(["research", command, *words])
+    parser = Parser(f"research {command}", argument, description=text, usage=usage)
     before, Trust.is_given = Trust.is_given, "--trust" in rest
     try:
-        return special.get(command, train)(command, parser, rest)
+        return function(command, parser, rest)
     finally:
         Trust.is_given = before
 
 
-def _help() -> str:
-    lines = ["usage: research COMMAND ...", "", "Distributed learning in JAX."]
+def _print_help() -> None:
+    parser = Parser("research", usage="research COMMAND ...")
+    parser.description = "Distributed learning in JAX."
     for title, commands in GROUPS.items():
-        lines += ["", f"{title}:"]
-        lines += [f"  {f'{name} {words}':<24} {text}" for name, (words, text) in commands.items()]
-    lines += [
+        group = parser.add_argument_group(title)
+        for name, (_, argument, text) in commands.items():
+            group.add_argument(name, metavar=f"{name} {argument}", help=text)
+    parser.print_help()
+    print(
         "",
         "Every setting of a config is an option, such as --run.steps, --mesh.data or",
         "--algorithm NAME: `research train CONFIG --help` shows them. --cpu-devices N",
@@ -193,9 +204,8 @@ def _help() -> str:
         "",
         "Exit status: 0 success, 2 a mistake in the command or config, 75 stopped by a",
         "signal and saved, 130 Ctrl-C, 1 any other failure.",
-        "",
-    ]
-    return "\n".join(lines)
+        sep="\n",
+    )
 
 
 def _stand_by(command: str, parser: Parser, rest: list[str]) -> int:

@@ -11,9 +11,8 @@ import contextlib
 import io
 import re
 import typing
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import MISSING, fields, is_dataclass, replace
-from functools import partial
+from collections.abc import Callable
+from dataclasses import MISSING, fields, is_dataclass, make_dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -23,32 +22,38 @@ from research.base.configuration import (
     common_settings,
     field_types,
     fix_for_missing,
+    members_of,
     nearest,
-    record_to_text,
     shorten,
+    with_settings,
     with_value,
 )
 from research.base.paths import expand_home, is_address
 from research.base.user_code.modules import find
 from research.errors import UserError
-from research.tools.cli.help import HelpFormatter, print_help, print_options
+from research.tools.cli.fields import Option, options_of
+from research.tools.cli.help import HelpFormatter, literals_of, print_options
 
 if TYPE_CHECKING:
     from research.experiment import Experiment
+
+SIMPLE_TYPES = {int: "a whole number", float: "a number", str: "a text", bool: "True or False"}
+"""The types that a single word can state, with their names in errors."""
 
 
 class Parser(argparse.ArgumentParser):
     """A parser that reports a mistake as UserError, instead of printing its usage."""
 
-    def __init__(self, **settings: Any):
-        super().__init__(formatter_class=HelpFormatter, **settings)
+    def __init__(self, prog: str, argument: str = "", **settings: Any):
+        """`argument` is the first word after the command in its help, such as CONFIG or RUN."""
+        super().__init__(
+            prog, formatter_class=HelpFormatter, allow_abbrev=False, add_help=False, **settings
+        )
+        self.argument = argument
 
     def add_help_option(self) -> None:
         """Adds --help, for a command that does not pass it on to the settings of a run."""
         self.add_argument("-h", "--help", action="help", help="show this message")
-
-    def print_help(self, file: Any = None) -> None:
-        print_help(self.format_help())
 
     def error(self, message: str) -> NoReturn:
         # "argument --processes: must be 1 or more" has no need for its first word.
@@ -59,7 +64,7 @@ class Parser(argparse.ArgumentParser):
 def number(annotation: Any) -> Callable[[str], Any]:
     """Returns a function for argparse, which reads a number of this type, such as PositiveInt."""
     kind = annotation.__origin__
-    name = "a whole number" if kind is int else "a number"
+    name = SIMPLE_TYPES[kind]
 
     def read(text: str) -> Any:
         try:
@@ -95,17 +100,30 @@ def override(experiment: "Experiment", words: list[str], prog: str) -> "Experime
     if not words:
         return experiment
     experiment, words = choose(experiment, ["--help" if word == "-h" else word for word in words])
-    known = [*flags(experiment), "--help"]
-    for word in words:
+    options = options_of(experiment)
+    known = [flag for flag, option in options.items() if not is_dataclass(option.value)]
+    settings, topic = {}, None
+    for word, *values in split_options(words):
         flag = word.replace("_", "-")
-        if word.startswith("--") and flag not in known:
-            raise UserError(f"unknown option {word}: {_hint(flag, experiment, known)}")
-        if word.startswith("--") and flag != "--help":
-            _check_writable(experiment, flag)
-    if "--help" in words:
-        _show_help(experiment, words, prog)
-    named = [flag[2:] for flag, *values in split_options(words) if values != ["None"]]
-    changed = _parse(experiment.ready_for(named), words, prog)
+        if flag == "--help":
+            topic = " ".join(values)
+        elif flag in known:
+            settings[options[flag].path] = _read(options[flag], values)
+        elif word.startswith("--"):
+            raise UserError(f"unknown option {word}: {_hint(flag, options, known)}")
+        else:
+            raise UserError(f"`{word}` belongs to no option (see {prog} --help)")
+    named = [path for path, value in settings.items() if value is not None]
+    try:
+        changed = with_settings(experiment.ready_for(named), settings, "experiment")
+    except ValueError as error:  # from the `__post_init__` of a user's record
+        raise UserError(f"{error} (see {prog} --help)") from error
+    for option in options_of(changed).values():
+        if option.value is MISSING:
+            raise UserError(f"{option.flag} has no default: add this option with a value")
+    if topic is not None:
+        print_options(changed, topic)
+        raise SystemExit(0)
     changed.check()
     return changed
 
@@ -117,124 +135,37 @@ def load_config(target: Path, words: list[str], prog: str) -> "Experiment":
     return override(Experiment.load(target), words, prog)
 
 
-def _check_writable(experiment: "Experiment", flag: str) -> None:
-    """Raises UserError for a setting whose values no command line can state, such as arrays."""
-    path = _path_of(flag)
-    value = _value_at(experiment, path)
-    if _type_of_option(_annotation_at(experiment, path), value) is None:
-        raise UserError(
-            f"{flag} holds a {type(value).__name__}, which no option can state: annotate it "
-            "as a number or a text, or set it in the config, whose `variants` a sweep trains"
-        )
-
-
-def _show_help(experiment: "Experiment", words: list[str], prog: str) -> NoReturn:
-    """Prints the options that `--help` or `--help TOPIC` asks for, with the values that the other
-    `words` give them. Ends the program."""
-    topic, others = "", []
-    for flag, *values in split_options(words):
-        if flag == "--help":
-            topic = " ".join(values)
-        else:
-            others += [flag, *values]
-    print_options(_parse(experiment, others, prog), topic)
-    raise SystemExit(0)
-
-
 def change(words: list[str], prog: str) -> "Callable[[Experiment], Experiment]":
     """Returns a function that applies `override` to an experiment. It may be loaded later."""
     return lambda experiment: override(experiment, words, prog)
 
 
-# Flags --------------------------------------------------------------------------------------------
+# Values -------------------------------------------------------------------------------------------
 
 
-def _records(section: Any, prefix: str) -> Iterator[tuple[str, Any, dict[str, type]]]:
-    hints = field_types(type(section))
-    for field in fields(section):
-        value, flag = getattr(section, field.name), prefix + field.name.replace("_", "-")
-        if table := choices_of(hints[field.name]):
-            yield flag, value, table
-        if is_dataclass(value):
-            yield from _records(value, f"{flag}.")
+def _read(option: Option, values: list[str]) -> Any:
+    """Returns the value that the words after an `option` state. Raises UserError for a mistake.
 
-
-def flags(section: Any, prefix: str = "--") -> list[str]:
-    """Returns the option of every field of an experiment, such as `--run.log-every`."""
-    options: list[str] = []
-    for field in fields(section):
-        value, flag = getattr(section, field.name), prefix + field.name.replace("_", "-")
-        options += flags(value, f"{flag}.") if is_dataclass(value) else [flag]
-    return options
-
-
-# Fields, parsed by tyro ---------------------------------------------------------------------------
-
-
-def _parse(experiment: "Experiment", words: list[str], prog: str) -> "Experiment":
-    import tyro
-
-    registry = tyro.constructors.ConstructorRegistry()
-    registry.primitive_rule(_list_of_records)
-    registry.struct_rule(_fields_of_record)
-    errors = io.StringIO()
-    try:
-        with registry, contextlib.redirect_stderr(errors):
-            return tyro.cli(
-                type(experiment),
-                default=_with_emptied_dicts(experiment, words),
-                args=words,
-                prog=prog,
-                config=(tyro.conf.AvoidSubcommands, tyro.conf.FlagConversionOff),
-            )
-    except SystemExit as end:
-        if end.code:
-            error = _explain(errors.getvalue())
-            problem = _too_many_values(error, words) or f"{error} (see {prog} --help)"
-            raise UserError(problem) from None
-        raise
-
-
-def _with_emptied_dicts(experiment: "Experiment", words: list[str]) -> "Experiment":
-    """Empties the dicts that `words` replace. tyro reads only an empty dict from one option, and
-    otherwise expects an option for each entry."""
-    for flag, *_ in split_options(words):
-        path = _path_of(flag)
-        if flag.startswith("--") and isinstance(_value_at(experiment, path), Mapping):
-            experiment = with_value(experiment, ".".join(path), {})
-    return experiment
-
-
-def _fields_of_record(info: Any) -> Any:
-    """Tells tyro the fields of a chosen record. Its class can be any, also one of the user."""
-    import tyro
-
-    record = info.default
-    if not is_dataclass(record) or isinstance(record, type):
-        return None
-    types = field_types(type(record))
-    values = {field.name: getattr(record, field.name) for field in fields(record) if field.init}
-    return tyro.constructors.StructConstructorSpec(
-        instantiate=partial(replace, record),
-        fields=tuple(
-            tyro.constructors.StructFieldSpec(name, annotation, value)
-            for name, value in values.items()
-            if (annotation := _type_of_option(types[name], value)) is not None
-        ),
-    )
-
-
-def _type_of_option(annotation: Any, value: Any) -> Any:
-    """Returns the type of the option for a field with this `value`, or None if there is none.
-
-    If the field accepts more than the command line can say, such as arrays, the type is that of a
-    simple value.
+    If the field accepts more than the command line can say, such as arrays, the option has the
+    type of its present value.
     """
-    if is_dataclass(value):
-        return type(value)
-    if _is_readable(annotation):
-        return annotation
-    return type(value) if type(value) in (int, float, str, bool) else None
+    import tyro
+
+    annotation = option.annotation if _is_readable(option.annotation) else type(option.value)
+    if annotation is not option.annotation and annotation not in SIMPLE_TYPES:
+        raise UserError(
+            f"{option.flag} holds a {annotation.__name__}, which no option can state: annotate it "
+            "as a number or a text, or set it in the config, whose `variants` a sweep trains"
+        )
+    if typing.get_origin(annotation) is tuple and (table := choices_of(annotation.__args__[0])):
+        return tuple(record_from_text(word, table) for word in values)
+    record: Any = make_dataclass("Record", [("value", annotation)])
+    markers = (tyro.conf.FlagConversionOff,)  # a truth value is written out, like all others
+    try:
+        with contextlib.redirect_stderr(io.StringIO()):  # tyro prints its errors
+            return tyro.cli(record, args=["--value", *values], config=markers).value
+    except SystemExit:
+        raise UserError(f"{option.flag} {_mistake(annotation, values)}") from None
 
 
 def _is_readable(annotation: Any) -> bool:
@@ -248,24 +179,7 @@ def _is_readable(annotation: Any) -> bool:
     items = [item for item in typing.get_args(annotation) if item is not Ellipsis]
     if items:
         return all(map(_is_readable, items))
-    return annotation in (int, float, str, bool, type(None))
-
-
-def _list_of_records(info: Any) -> Any:
-    """Tells tyro how to read a list of records, such as `'clip(1.0)' 'krum(byzantine=2)'`."""
-    import tyro
-
-    items = typing.get_args(info.type)[:1] if typing.get_origin(info.type) is tuple else ()
-    table = choices_of(items[0]) if items else {}
-    if not table:
-        return None
-    return tyro.constructors.PrimitiveConstructorSpec(
-        nargs="*",
-        metavar=f"[{'|'.join(table)} ...]",
-        instance_from_str=lambda words: tuple(record_from_text(word, table) for word in words),
-        is_instance=lambda value: isinstance(value, tuple),
-        str_from_instance=lambda records: [record_to_text(record) for record in records],
-    )
+    return annotation in (*SIMPLE_TYPES, type(None))
 
 
 def record_from_text(text: str, table: dict[str, type]) -> Any:
@@ -290,20 +204,21 @@ def record_from_text(text: str, table: dict[str, type]) -> Any:
 # Mistakes -----------------------------------------------------------------------------------------
 
 
-def _hint(flag: str, experiment: "Experiment", known: list[str]) -> str:
+def _hint(flag: str, options: dict[str, Option], known: list[str]) -> str:
     """Returns a hint for an unknown option.
 
     The name may be a setting of a record that was not chosen, the name of an option in another
     section, or similar to a known option.
     """
     owner, _, name = flag.removeprefix("--").rpartition(".")
-    if fix := fix_for_missing(_value_at(experiment, _path_of(owner)), name.replace("-", "_")):
-        return fix
     owner = f"--{owner}"
+    if owner in options and (fix := fix_for_missing(options[owner].value, name.replace("-", "_"))):
+        return fix
     # For each option that takes a name, such as --algorithm: the choices that have this setting.
     settings = {
         option: [kind for kind, record in table.items() if name in _names(record)]
-        for option, _, table in _records(experiment, "--")
+        for option in options
+        if (table := choices_of(options[option].annotation))
         if option == owner or option != "--mup.base-model"  # it would repeat the hint for --model
     }
     if not settings.get(owner):
@@ -337,40 +252,32 @@ def _similar(flag: str, known: list[str]) -> str:
     return hint if hint.startswith("did") else "`--help all` lists all options"
 
 
-def _too_many_values(error: str, words: list[str]) -> str | None:
-    """Returns a better error if an option has more values than it takes, or None. The shell gives
-    it several if a pattern such as `*.md` has no quotes."""
-    surplus = error.removeprefix("Unrecognized options: ").split(", ")[0]
-    for flag, *values in split_options(words):
-        if flag.startswith("--") and surplus in values[1:]:
-            return f"{flag} takes one value, but has {len(values)}: put patterns in quotes"
-    return None
+def _mistake(annotation: Any, values: list[str]) -> str:
+    """Returns the end of a sentence about `values` that do not have the type of their option."""
+    containers = {*map(typing.get_origin, members_of(annotation))} - {None, typing.Literal}
+    if dict in containers:
+        return "takes pairs: give each name a value of the option's type"
+    if not values:
+        return f"has no value: add {_expected(annotation)}"
+    if len(values) > 1 and not containers:  # the shell expands a pattern such as *.md
+        return f"takes one value, but has {len(values)}: put patterns in quotes"
+    text = shorten(" ".join(values))
+    if any(re.match(r"-[^\W\d]", value) for value in values):
+        return f"is {text!r}, but only a number may begin with `-`"
+    return f"must be {_expected(annotation)}, but is {text!r}"
 
 
-def _explain(box: str) -> str:
-    """Returns the error at the top of tyro's box, on one line.
-
-    On terminals without UTF-8, and in notebooks, the title has a line of its own, and a rule.
-    """
-    title_lines = 1 if box.startswith("╭") else 2
-    lines: list[str] = []
-    for line in box.splitlines()[title_lines:]:
-        text = line.strip("│╰╯ ")
-        if set(text) <= {"─", "-"}:
-            break
-        lines.append(text)
-    error = " ".join(lines)
-    if no_pairs := re.match(r"Error parsing (--\S+): .*key-value pairs", error):
-        return f"{no_pairs[1]} takes pairs: give each name a value of the option's type"
-    # tyro says "invalid literal for int()" or "no type matching {None}|INT" for a wrong number.
-    no_number = re.fullmatch(
-        r"Error parsing (--\S+): (.*(?:int|float|INT|FLOAT)[^']*)'([^']*)'\]?\.?", error
-    )
-    if no_number is None:
-        return error
-    flag, reason, value = no_number.groups()
-    expected = "a whole number" if "int(" in reason or "INT" in reason else "a number"
-    return f"{flag} must be {expected}{' (or None)' if 'None' in reason else ''}, but is {value!r}"
+def _expected(annotation: Any) -> str:
+    """Returns a type in words, such as `a whole number or None`."""
+    texts = [*literals_of(annotation)]
+    for member in members_of(annotation):
+        items = typing.get_args(member)
+        if not items:
+            texts.append(SIMPLE_TYPES.get(member, "None"))
+        elif typing.get_origin(member) is not typing.Literal:
+            count = "several" if items[1:] in ((), (...,)) else len(items)
+            texts.append(f"{count} values, each {_expected(items[0])}")
+    return " or ".join(texts)
 
 
 def choose(experiment: Any, words: list[str]) -> tuple[Any, list[str]]:
@@ -387,16 +294,13 @@ def choose(experiment: Any, words: list[str]) -> tuple[Any, list[str]]:
         return option[0].count("."), option[0] == "--model"
 
     for word, *values in sorted(split_options(words), key=order):
-        path = _path_of(word)
-        annotation = _annotation_at(experiment, path) if word.startswith("--") else None
+        option = options_of(experiment).get(word.replace("_", "-"))
+        annotation = option.annotation if option else None
         table = choices_of(annotation)
-        if not table and not accepts_functions(annotation):
+        if option is None or not (table or accepts_functions(annotation)):
             rest += [word, *values]
             continue
-        literals = [
-            m for m in typing.get_args(annotation) if typing.get_origin(m) is typing.Literal
-        ]
-        names = [*table, *(name for member in literals for name in typing.get_args(member))]
+        names = [*table, *literals_of(annotation)]
         if not values:
             raise UserError(f"{word} needs a name: use {_names_for(names)}")
         name, *others = values
@@ -404,7 +308,7 @@ def choose(experiment: Any, words: list[str]) -> tuple[Any, list[str]]:
         if accepts_functions(annotation) and typing.get_origin(annotation) is tuple:
             record, others = tuple(map(find, values)), []
         elif name in table:
-            record = _new_record(table[name], _value_at(experiment, path))
+            record = _new_record(table[name], option.value)
         elif name in names:
             record = name
         elif name == "None" and type(None) in typing.get_args(annotation):
@@ -412,12 +316,12 @@ def choose(experiment: Any, words: list[str]) -> tuple[Any, list[str]]:
         elif (kind := name.partition(":")[0]) in table:  # such as hf:openai-community/gpt2
             record = table[kind](name.removeprefix(f"{kind}:"))
         elif ":" in name or name.endswith(".py"):
-            record = _own_part(name, _value_at(experiment, path))
+            record = _own_part(name, option.value)
         else:
             hint = nearest(name, names) if names else f"use {_names_for(names)}"
             raise UserError(f"there is no {word} `{name}`: {hint}")
         rest += others
-        experiment = with_value(experiment, ".".join(path), record)
+        experiment = with_value(experiment, option.path, record)
     return experiment, rest
 
 
@@ -435,10 +339,8 @@ def _new_record(kind: type, previous: Any) -> Any:
     """
     if not is_dataclass(kind):
         return kind()
-    import tyro
-
     required: dict[str, Any] = {
-        field.name: tyro.MISSING
+        field.name: MISSING
         for field in fields(kind)
         if field.init and field.default is MISSING and field.default_factory is MISSING
     }
@@ -468,24 +370,3 @@ def split_options(words: list[str]) -> list[list[str]]:
         else:
             options.append([word])
     return options
-
-
-def _path_of(flag: str) -> list[str]:
-    """Returns the path of an option's field, such as `run`, `log_every` for `--run.log-every`."""
-    return flag.removeprefix("--").replace("-", "_").split(".")
-
-
-def _value_at(config: Any, path: list[str]) -> Any:
-    """Returns the value of the field at `path`, or None if there is no such field."""
-    for name in path:
-        config = getattr(config, name, None)
-    return config
-
-
-def _annotation_at(config: Any, path: list[str]) -> Any:
-    """Returns the type of the field at `path`, or None if there is no such field."""
-    *parents, last = path
-    owner = _value_at(config, parents)
-    if not is_dataclass(owner):
-        return None
-    return field_types(type(owner)).get(last)

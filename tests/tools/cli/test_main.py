@@ -4,14 +4,15 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import is_dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from research.experiment import Experiment
+from research.tools.cli.fields import options_of
 from research.tools.cli.main import COMMANDS, main
-from research.tools.cli.options import flags
 
 ROOT = Path(__file__).parents[3]
 
@@ -81,8 +82,9 @@ def test_help_can_show_a_section_a_word_or_everything(
         "--optimizer.final-learning-rate",
         "--optimizer.rate-factors",
     }
-    experiment = Experiment.load(config)
-    assert {*flags(experiment)} < help_of(config, "--help all", capsys)[1]
+    every = options_of(Experiment.load(config)).values()
+    flags = {option.flag for option in every if not is_dataclass(option.value)}
+    assert flags < help_of(config, "--help all", capsys)[1]
 
 
 def test_the_help_of_an_algorithm_explains_its_own_settings_only(

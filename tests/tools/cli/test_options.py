@@ -9,10 +9,11 @@ import pytest
 from research.aggregation import STAGES, Clip
 from research.aggregation.robust import Krum
 from research.algorithms import DiLoCo, FedAvg, StreamingDiLoCo
+from research.base.configuration import record_to_text
 from research.communication import PowerSGD
 from research.errors import UserError
 from research.experiment import SGD, AdamW, Experiment, MLPConfig
-from research.tools.cli.options import override, record_from_text, record_to_text
+from research.tools.cli.options import override, record_from_text
 
 
 def options(words: str, experiment: Experiment | None = None) -> Any:
