@@ -6,7 +6,7 @@ from PIL import Image
 
 from research.data import new_records
 from research.data.images.folders import list_images
-from research.data.images.pixels import decode
+from research.data.images.pixels import pixels_of
 from research.data.new_records import NewRecords
 from research.data.schema import ArrayInputs, Classes, ImageInputs, Schema
 from research.errors import UserError
@@ -76,4 +76,4 @@ def test_one_error_names_all_damaged_images(photos):
     for file in files[::2]:
         file.write_bytes(file.read_bytes()[:20])
     with pytest.raises(UserError, match=r"1\.png is no image.*either: [^,]*4\.png$"):
-        decode(files, 4, "gray")
+        pixels_of(files, ImageInputs(4, "gray"))

@@ -17,6 +17,7 @@ from research.algorithms import DPSGD, DeepEnsemble, FedAvg
 from research.data import IID, Batches, MemberBatches, PoissonBatches, load_data, own_dataset
 from research.data.images.pixels import RandomCrop, read_pixels
 from research.data.sampling.random_streams import keys_of_seed
+from research.data.schema import ImageInputs
 from research.data.source import Workers, reading
 from research.errors import UserError
 from research.runs.loop import hooks
@@ -156,7 +157,7 @@ def test_a_random_crop_has_the_stated_area_and_ratio(tmp_path, orientation):
     sides = []
     for seed in range(200):
         crop = RandomCrop(np.random.default_rng(seed), 32, 0.25, False)
-        pixels = read_pixels(tmp_path / "a.jpg", 32, "color", crop=crop)
+        pixels = read_pixels(tmp_path / "a.jpg", ImageInputs(32), crop)
         sides.append(np.ptp(pixels, axis=(0, 1))[:2] / 31 * 32)  # from the centers of pixels
     areas, ratios = np.prod(sides, axis=1) / (200 * 256), np.divide(*np.transpose(sides))
     # JPEG moves a side by a few pixels.

@@ -9,6 +9,7 @@ from safetensors.numpy import load_file, save_file
 
 import research
 from research.data.images.pixels import read_pixels
+from research.data.schema import ImageInputs
 from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.errors import UserError
 from research.models import Specification
@@ -166,7 +167,10 @@ def test_an_image_gets_the_pixels_of_its_processor(name, settings, tmp_path):
     found = read_preprocessing(tmp_path)
     framing = "stretch" if found["crop"] is None else "crop"
     side = int(found["size"] / (found["crop"] or 1))
-    pixels = read_pixels(image, side, "color", found["interpolation"], framing, found["size"])
+    inputs = ImageInputs(
+        found["size"], resize=side, interpolation=found["interpolation"], framing=framing
+    )
+    pixels = read_pixels(image, inputs)
     expected = np.asarray(processor(image).pixel_values[0]).transpose(1, 2, 0)
     assert_close((pixels / 255 - found["mean"]) / found["deviation"], expected)
 

@@ -318,7 +318,7 @@ def _damaged(images: Images) -> set[Path]:
 
     def is_damaged(file: Path) -> bool:
         try:
-            read_pixels(file, 1, "gray")
+            read_pixels(file, ImageInputs(1, "gray"))
         except UserError:
             return True
         return False

@@ -43,22 +43,15 @@ _MODES = {"color": "RGB", "gray": "L"}
 _ORIENTATION = 0x0112  # the number of this tag in Exif
 
 
-def decode(
-    files: Sequence["Path | Image"],
-    size: int,
-    color: Color,
-    interpolation: str = "bicubic",
-    framing: str = "square",
-    cropped: int | None = None,
-) -> np.ndarray:
-    """Returns the pixels of `read_pixels` for several images, `[images, size, size, channels]`.
+def pixels_of(files: Sequence["Path | Image"], inputs: ImageInputs) -> np.ndarray:
+    """Returns the images, resized and cropped: `[images, size, size, channels]`, 0 to `white`.
 
     Raises one UserError for all files that are no images.
     """
 
     def read(file: "Path | Image") -> Any:
         try:
-            return read_pixels(file, size, color, interpolation, framing, cropped)
+            return read_pixels(file, inputs)
         except UserError as error:
             return str(error), str(file)
 
@@ -70,7 +63,7 @@ def decode(
             failed[0][0] + (f"; these cannot be read either: {others}" if others else "")
         )
     _check_depths(files, images)
-    return np.stack(images)
+    return _centered(np.stack(images), inputs)
 
 
 def _check_depths(files: Sequence["Path | Image"], images: list[np.ndarray]) -> None:
@@ -89,33 +82,29 @@ def _check_depths(files: Sequence["Path | Image"], images: list[np.ndarray]) -> 
 
 
 def read_pixels(
-    file: "Path | Image",
-    size: int,
-    color: Color,
-    interpolation: str = "bicubic",
-    framing: str = "square",
-    cropped: int | None = None,
-    crop: "RandomCrop | None" = None,
+    file: "Path | Image", inputs: ImageInputs, crop: "RandomCrop | None" = None
 ) -> np.ndarray:
-    """Returns the middle square of an image, uint8 or float32 `[size, size, channels]`.
+    """Returns the middle square of an image, uint8 or float32 `[side, side, channels]`.
 
-    `framing` is that of `ImageInputs`. With crop, the result has the size `cropped`.
+    With the framing crop, its side is the `size` of the `inputs`, and otherwise their `resize`.
     A random `crop` takes the place of the middle square.
 
     Raises UserError for a file that is no image.
     """
     from PIL import Image, ImageOps
 
+    side, color, interpolation = inputs.resize or inputs.size, inputs.color, inputs.interpolation
+
     def fit(image: "Image.Image") -> np.ndarray:
         if crop is not None:
-            return np.atleast_3d(np.asarray(crop(image)))
-        method = Image.Resampling[interpolation.upper()]
-        if framing == "square":
-            return np.atleast_3d(np.asarray(ImageOps.fit(image, (size, size), method)))
-        if framing == "stretch":
-            return np.atleast_3d(np.asarray(resize_and_crop(image, None, size, interpolation)))
-        framed = resize_and_crop(image, size, cropped or size, interpolation)
-        return np.atleast_3d(np.asarray(framed))
+            image = crop(image)
+        elif inputs.framing == "square":
+            image = ImageOps.fit(image, (side, side), Image.Resampling[interpolation.upper()])
+        elif inputs.framing == "stretch":
+            image = resize_and_crop(image, None, side, interpolation)
+        else:
+            image = resize_and_crop(image, side, inputs.size, interpolation)
+        return np.atleast_3d(np.asarray(image))
 
     is_open = isinstance(file, Image.Image)
     try:
@@ -241,13 +230,6 @@ SAMPLED_IMAGES = 1000
 """Number of images that determine the mean and standard deviation if not all are in memory."""
 
 
-def pixels_of(files: Sequence[Any], inputs: ImageInputs) -> np.ndarray:
-    """Returns the images, resized and cropped: `[images, size, size, channels]`, 0 to `white`."""
-    resize = inputs.resize or inputs.size
-    pixels = decode(files, resize, inputs.color, inputs.interpolation, inputs.framing, inputs.size)
-    return _centered(pixels, inputs)
-
-
 def _centered(pixels: np.ndarray, inputs: ImageInputs) -> np.ndarray:
     """Returns the middle of `[..., height, width, channels]`, from 0 to `white`."""
     if (side := pixels.shape[-2]) > inputs.size:
@@ -344,8 +326,7 @@ class _PixelsOfFiles(RowSource):
         generator: Any = settings.generator(index) if kind != "none" or transform else None
         flips = "flip" in kind and generator.random() < 0.5
         crop = RandomCrop(generator, inputs.size, smallest, flips) if "crop" in kind else None
-        options = inputs.color, inputs.interpolation, inputs.framing, inputs.size
-        pixels = read_pixels(Path(file), inputs.resize or inputs.size, *options, crop)
+        pixels = read_pixels(Path(file), inputs, crop)
         pixels = _centered(pixels[:, ::-1] if flips and crop is None else pixels, inputs)
         if transform is None:
             return pixels, self.targets[index]

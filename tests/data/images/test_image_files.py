@@ -30,8 +30,8 @@ def test_ordinary_images_are_those_of_pillow(tmp_path):
         path = saved(tmp_path / f"a.{suffix}", Image.fromarray(pixels).convert(mode))
         with Image.open(path) as image:
             expected = np.asarray(ImageOps.fit(image.convert("RGB"), (8, 8)))
-            np.testing.assert_array_equal(read_pixels(image, 8, "color"), expected)
-        np.testing.assert_array_equal(read_pixels(path, 8, "color"), expected)
+            np.testing.assert_array_equal(read_pixels(image, ImageInputs(8, "color")), expected)
+        np.testing.assert_array_equal(read_pixels(path, ImageInputs(8, "color")), expected)
 
 
 @pytest.mark.parametrize("mode", ["RGBA", "LA"])
@@ -42,7 +42,7 @@ def test_ink_on_a_transparent_image(tmp_path, mode, ink):
     image.putalpha(Image.fromarray(opacity))
     path = saved(tmp_path / "a.png", image)
     np.testing.assert_array_equal(
-        read_pixels(path, 32, "gray")[..., 0], opacity if ink else ~opacity
+        read_pixels(path, ImageInputs(32, "gray"))[..., 0], opacity if ink else ~opacity
     )
 
 
@@ -56,7 +56,7 @@ def test_ink_on_a_transparent_image(tmp_path, mode, ink):
     ],
 )
 def test_deep_images_keep_all_levels(tmp_path, name, pixels, white):
-    found = read_pixels(saved(tmp_path / name, pixels), 32, "color")
+    found = read_pixels(saved(tmp_path / name, pixels), ImageInputs(32, "color"))
     assert found.shape == (32, 32, 3) and found.dtype == np.float32
     np.testing.assert_allclose(found[..., 1], pixels * (255 / white), 1e-6)  # float32
 
@@ -71,12 +71,16 @@ def test_colors_with_12_bits(tmp_path):
     header = chunk(b"IHDR", struct.pack(">IIBBBBB", 8, 8, 16, 2, 0, 0, 0))  # Pillow writes none
     rows = chunk(b"IDAT", zlib.compress(b"".join(b"\0" + row.tobytes() for row in pixels)))
     (tmp_path / "a.png").write_bytes(b"\x89PNG\r\n\x1a\n" + header + rows + chunk(b"IEND", b""))
-    np.testing.assert_allclose(read_pixels(tmp_path / "a.png", 8, "color"), pixels / 257, 1e-6)
+    np.testing.assert_allclose(
+        read_pixels(tmp_path / "a.png", ImageInputs(8, "color")), pixels / 257, 1e-6
+    )
 
 
 def test_damaged_images_are_read_or_refused(tmp_path):
     with pytest.raises(UserError, match="NaN"):
-        read_pixels(saved(tmp_path / "a.tif", np.full((4, 4), np.nan, np.float32)), 4, "gray")
+        read_pixels(
+            saved(tmp_path / "a.tif", np.full((4, 4), np.nan, np.float32)), ImageInputs(4, "gray")
+        )
     random = np.random.default_rng(0)
     for suffix in ("png", "jpg", "gif", "webp", "bmp"):
         path = saved(tmp_path / f"a.{suffix}", (RAMP * 255).astype(np.uint8))
@@ -84,7 +88,7 @@ def test_damaged_images_are_read_or_refused(tmp_path):
         for length in random.integers(len(content), size=20):
             path.write_bytes(content[:length])
             try:
-                assert read_pixels(path, 4, "gray").shape == (4, 4, 1)
+                assert read_pixels(path, ImageInputs(4, "gray")).shape == (4, 4, 1)
             except UserError as error:
                 assert path.name in str(error)
 

@@ -10,7 +10,8 @@ from research.data import read_rows
 from research.data.dataset import LabeledArrays
 from research.data.images import pixels as image_source
 from research.data.images.config import ImageFolderConfig
-from research.data.images.pixels import ImageFiles, decode
+from research.data.images.pixels import ImageFiles, pixels_of
+from research.data.schema import ImageInputs
 from research.errors import UserError
 
 
@@ -63,11 +64,13 @@ def test_large_folders_are_read_in_every_epoch(
 def test_unusual_images(tmp_path: Path) -> None:
     deep = np.full((16, 16), 40_000, np.uint16)  # as in medical images
     Image.fromarray(deep).save(tmp_path / "deep.png")
-    np.testing.assert_allclose(decode([tmp_path / "deep.png"], 8, "gray"), 40_000 / 257, 1e-6)
+    np.testing.assert_allclose(
+        pixels_of([tmp_path / "deep.png"], ImageInputs(8, "gray")), 40_000 / 257, 1e-6
+    )
     tall = Image.new("L", (16, 48))
     tall.paste(255, (0, 16, 16, 32))
     tall.save(tmp_path / "tall.png")
-    assert (decode([tmp_path / "tall.png"], 16, "color") == 255).all()  # the middle
+    assert (pixels_of([tmp_path / "tall.png"], ImageInputs(16, "color")) == 255).all()  # the middle
 
 
 def test_mistakes(tmp_path: Path) -> None:
