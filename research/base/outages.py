@@ -106,8 +106,8 @@ def may_pass(error: BaseException) -> bool:
 def status_of(error: BaseException) -> int:
     """Returns 2 for a UserError, and 1 for other errors. A UserError also has 1 if a failed disk or
     an outage has caused it, except for an address that nobody has answered: it may be wrong."""
-    numbers = {getattr(cause, "errno", None) for cause in _causes(error)}
-    is_unknown = any(isinstance(cause, socket.gaierror) for cause in _causes(error))
+    numbers = {getattr(cause, "errno", None) for cause in causes(error)}
+    is_unknown = any(isinstance(cause, socket.gaierror) for cause in causes(error))
     is_cut = _outage_in(error) and not (is_unknown or numbers & {errno.ECONNREFUSED, *ERRNOS})
     has_failed = numbers & {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE}
     return 2 if isinstance(error, UserError) and not (is_cut or has_failed) else 1
@@ -133,7 +133,7 @@ def retried[Result](read: Callable[[], Result]) -> Result:
     return despite_outages(attempts, "the source of the data")
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
+def causes(error: BaseException | None) -> Iterator[BaseException]:
     """Yields an error, and all that have led to it."""
     seen = set()
     while error is not None and id(error) not in seen:
@@ -145,7 +145,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 def _outage_in(error: BaseException | None) -> BaseException | None:
     """Returns the cause of an error that shows an outage, or None for causes such as HTTP 404."""
     listed = tuple(getattr(sys.modules.get(module), name, ()) for module, name in LISTS.items())
-    for cause in _causes(error):
+    for cause in causes(error):
         if (status := _http_status(cause) or 0) >= 400:
             return cause if status in STATUSES else None
         if (

@@ -26,6 +26,7 @@ from research.data.source import (
     read_rows,
     weighted,
 )
+from research.data.user_examples import ArrayExamples
 from research.errors import UserError
 
 CANARIES = 17
@@ -77,13 +78,9 @@ class Canaries(RowSource):
         map_arrays(insert, {name: examples[name] for name in self.contents}, self.contents)
         return weighted(examples, (~is_excluded).astype(np.float32))
 
-    def as_source(self) -> list[Example]:
+    def as_source(self) -> Source:
         """Returns the canaries only, including those that are not in the training set."""
-
-        def canary(number: int) -> Example:
-            return map_arrays(lambda array: array[number], self.contents)
-
-        return [canary(number) for number in range(len(self.indexes))]
+        return ArrayExamples(self.contents)
 
 
 def with_canaries(dataset: Dataset, count: int, seed: int) -> Dataset:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from research.data.dataset import Dataset
-from research.data.source import Example, RowSource
+from research.data.source import Example, RowSource, map_arrays
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
@@ -31,13 +31,9 @@ class Zeros(RowSource):
 
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns one example for each of the `indexes`."""
-
-        def zeros(part: Any) -> Any:
-            if isinstance(part, Mapping):
-                return {name: zeros(item) for name, item in part.items()}
-            return np.zeros((len(indexes), *part.shape), part.dtype)
-
-        return zeros(self._example)
+        return map_arrays(
+            lambda kind: np.zeros((len(indexes), *kind.shape), kind.dtype), self._example
+        )
 
 
 @dataclass(frozen=True)

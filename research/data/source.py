@@ -7,10 +7,7 @@ Sources wrap each other, and only the innermost one reads files or calls a user'
 Evaluations and digests read without a seed, so nothing is augmented for them.
 """
 
-import os
-import sysconfig
 import time
-import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -21,7 +18,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 
 from research.base.outages import may_pass
-from research.errors import RunError, UserError, in_one_line
+from research.errors import RunError, UserError, in_one_line, place_of_error
 from research.hosts.system.cpu import cores
 
 Example = dict[str, Any]
@@ -303,11 +300,7 @@ def read_each(read: Callable[[Any], Any], items: Sequence[Any], threads: Threads
 
 def failure(error: Exception, where: str) -> UserError | RunError:
     """Returns an error for an exception of a user's code, with the user's file and line."""
-    package = __file__.removesuffix(os.path.join("data", "source.py"))
-    libraries = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), package, "<frozen")
-    frames = traceback.extract_tb(error.__traceback__)
-    own = [frame for frame in frames if not frame.filename.startswith(libraries)]
-    place = f" at {own[-1].filename}:{own[-1].lineno}" if own else ""
+    place = f" at {line}" if (line := place_of_error(error)) else ""
     if isinstance(error, RunError):
         return RunError(f"{where}: {error}")
     problem = f"{where} fails{place} with {in_one_line(error)}"

@@ -19,10 +19,8 @@ A stream may repeat, so training skips every example that has the content of a h
 import json
 import signal
 import sys
-import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Sized
-from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from copy import deepcopy
 from functools import cached_property, partial
@@ -39,6 +37,7 @@ from research.base.positions import (
     refuse_other_examples,
 )
 from research.base.signatures import signature_of
+from research.base.threads import in_background
 from research.data.dataset import Scaling
 from research.data.source import (
     Bytes,
@@ -142,17 +141,12 @@ def _unbatched(batch: Any) -> list[Any]:
 def _started(loader: Any) -> Any:
     """Returns the iterator of a DataLoader. A plain thread forks its workers: forked from a thread
     of a pool, they would fail at their exit."""
-    result: Future[Any] = Future()
 
-    def start() -> None:
-        try:
-            with blocked_signals(but=signal.SIGTERM):  # with which the loader ends its workers
-                result.set_result(iter(loader))
-        except Exception as error:
-            result.set_exception(error)
+    def start() -> Any:
+        with blocked_signals(but=signal.SIGTERM):  # with which the loader ends its workers
+            return iter(loader)
 
-    threading.Thread(target=start, daemon=True).start()
-    return result.result()
+    return in_background(start).result()
 
 
 class _Pass:

@@ -23,7 +23,7 @@ from research.base.plain_text import printable
 from research.data.corpus.documents import Part, find_documents, parts_of, read_documents
 from research.data.corpus.token_files import DESCRIPTION, PLAN
 from research.data.files.file_contents import ending
-from research.data.files.finder import TEXT, Count, FileSplits, find_splits
+from research.data.files.finder import TEXT, Count, FileSplits, find_splits, hash_of_bytes
 from research.data.tokenizers.tokenizer import (
     Tokenizer,
     encode_document,
@@ -108,7 +108,8 @@ def tokenize_files(
     for number in range(len(shards)):
         path = folder / _name(number)
         if exists(path):
-            results[number] = path.stat().st_size // _dtype(tokenizer).itemsize, _digest(path)
+            digest = hash_of_bytes([path]).hexdigest()
+            results[number] = path.stat().st_size // _dtype(tokenizer).itemsize, digest
         else:
             waiting.append(number)
 
@@ -249,11 +250,6 @@ def _write(path: Path, tokens: Iterable[np.ndarray]) -> tuple[int, str]:
         os.fsync(file.fileno())
     new.replace(path)
     return count, digest.hexdigest()
-
-
-def _digest(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _dtype(tokenizer: Tokenizer) -> np.dtype:

@@ -24,7 +24,7 @@ from research.base.cache import cache_folder
 from research.base.file_status import exists, is_dir, is_file
 from research.base.object_store import Store
 from research.base.optional_packages import install_command
-from research.base.outages import despite_outages
+from research.base.outages import causes, despite_outages
 from research.base.paths import is_address
 from research.errors import UserError
 from research.hosts.group.log import hidden_spinner, log
@@ -138,19 +138,13 @@ def _downloaded(folder: str, file: PublishedFile) -> bytes:
         try:
             despite_outages(retrieve, file.url)
         except (OSError, ValueError) as error:  # no network, no space, or a wrong digest
+            *_, innermost = causes(error)  # the outer ones only repeat the address
+            reason = str(innermost) or type(innermost).__name__
             raise UserError(
                 f"{file.name} is missing and could not be downloaded from {file.url} "
-                f"({_root_cause(error)}): {fix}, or use a machine that can reach this address"
+                f"({reason}): {fix}, or use a machine that can reach this address"
             ) from error
     return _read_verified(path, file)
-
-
-def _root_cause(error: Exception) -> str:
-    """Returns the message of the innermost exception. The outer ones only repeat the address."""
-    cause: BaseException = error
-    while cause.__cause__ or cause.__context__:
-        cause = cause.__cause__ or cause.__context__  # type: ignore[assignment]
-    return str(cause) or type(cause).__name__
 
 
 HUB = "hf:"
