@@ -36,9 +36,10 @@ continue *two copies* of a run and publish both results, add up their ledgers.
 """
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, reduce
 from typing import Any, NamedTuple
 
 import jax
@@ -214,11 +215,12 @@ def _counted(spent: Spent) -> tuple[tuple[Event, int], ...]:
 
 @lru_cache(maxsize=1024)
 def _rdp_epsilon(events: Spent, delta: float) -> float:
-    from dp_accounting import rdp
+    from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, rdp
 
     accountant = rdp.RdpAccountant(ORDERS)
     for event, count in events:
-        accountant.compose(_dp_event(event), count)
+        gaussian = GaussianDpEvent(event.noise_multiplier)
+        accountant.compose(PoissonSampledDpEvent(event.sampling_probability, gaussian), count)
     return float(accountant.get_epsilon(delta))
 
 
@@ -237,11 +239,9 @@ def _pld_epsilon(events: Spent, delta: float, grid: float) -> float:
         return 0.0
     if _has_tiny_noise(events):
         return rdp_epsilon(events, delta)
-    total, grid = None, _fitted_grid(events, grid)
-    for event, count in events:
-        part = _loss_distribution(event, grid).self_compose(count)
-        total = part if total is None else total.compose(part)
-    assert total is not None
+    grid = _fitted_grid(events, grid)
+    parts = (_loss_distribution(event, grid).self_compose(count) for event, count in events)
+    total = reduce(lambda earlier, part: earlier.compose(part), parts)
     return float(total.get_epsilon_for_delta(delta))
 
 
@@ -287,13 +287,6 @@ def _bisect(
         middle = (low + high) / 2
         low, high = (low, middle) if epsilon(middle) <= budget else (middle, high)
     return high
-
-
-def _dp_event(event: Event) -> Any:
-    import dp_accounting
-
-    gaussian = dp_accounting.GaussianDpEvent(event.noise_multiplier)
-    return dp_accounting.PoissonSampledDpEvent(event.sampling_probability, gaussian)
 
 
 def _round_up(number: float) -> float:
@@ -446,11 +439,7 @@ class Account:
                 f" would exceed the budget of ε = {self.budget.epsilon:g}: use a larger "
                 f"{setting('algorithm.noise_multiplier')} or {setting('algorithm.epsilon')}"
             )
-        allowed, too_many = step + 1, steps
-        while too_many - allowed > 1:
-            middle = (allowed + too_many) // 2
-            allowed, too_many = (middle, too_many) if fits(middle) else (allowed, middle)
-        return allowed
+        return bisect_left(range(steps), True, lo=step + 2, key=lambda end: not fits(end)) - 1
 
     def summary(self, state: Any) -> str:
         """Returns a sentence with the ε spent so far, and everything that defines it."""

@@ -106,13 +106,9 @@ def scaled_sum(rows: jax.Array, factors: jax.Array) -> jax.Array:
     A row with factor zero adds nothing, even if it is not finite. This is a matrix product, which
     XLA's CPU backend computes 20 times as fast as a sum over the first axis.
     """
-    kept = jnp.where(_expand(factors, rows) > 0, rows.astype(jnp.float32), 0.0)
+    is_kept = factors.reshape(-1, *(1,) * (rows.ndim - 1)) > 0
+    kept = jnp.where(is_kept, rows.astype(jnp.float32), 0.0)
     return jnp.einsum("n,n...->...", factors, kept, precision=EXACT)
-
-
-def _expand(factors: jax.Array, rows: jax.Array) -> jax.Array:
-    """Returns `factors` [n] with as many axes as `rows`."""
-    return factors.reshape(-1, *(1,) * (rows.ndim - 1))
 
 
 def noise_of_sum(noise_multiplier: float, quantile: Quantile | None, groups: int) -> float:

@@ -17,6 +17,7 @@ The guarantees assume that nobody knows which examples were sampled (see `secret
 """
 
 import math
+from bisect import bisect_left
 from collections.abc import Generator, Sequence
 
 import numpy as np
@@ -40,14 +41,11 @@ def padded_batch_size(count: int, probability: float, tail: float = TAIL) -> int
 
     Each of `count` examples is sampled with `probability`.
     """
-    low, high = math.floor(count * probability), count
-    while low < high:  # finds the smallest m with P[n >= m + 1] <= tail, by the bound above
-        middle = (low + high) // 2
-        if count * _divergence((middle + 1) / count, probability) >= -math.log(tail):
-            high = middle
-        else:
-            low = middle + 1
-    return max(high, 1)
+
+    def is_enough(rows: int) -> bool:  # P[n >= rows + 1] <= tail, by the bound above
+        return count * _divergence((rows + 1) / count, probability) >= -math.log(tail)
+
+    return max(bisect_left(range(count), True, math.floor(count * probability), key=is_enough), 1)
 
 
 class PoissonBatches:
