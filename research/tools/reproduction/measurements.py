@@ -80,30 +80,18 @@ class Row:
         return self.ours is not None or len(self.seeds) > 0
 
     @property
-    def agrees(self) -> bool | None:
-        """Whether our number agrees with the paper's, within the tolerance.
-
-        None if one of the two numbers is missing. False if a seed diverged or missed the limit.
-        """
-        if self.paper is None or not self.was_run:
-            return None
-        if self.diverged or self.missed or self.ours is None:
-            return False
-        difference = self.ours - self.paper
-        not_above = difference <= self.tolerance or self.holds == "at least"
-        not_below = -difference <= self.tolerance or self.holds == "at most"
-        return not_above and not_below
-
-    @property
     def misses(self) -> bool:
         """Whether our number differs from the paper's, or lies on the wrong side of its bound.
 
-        The tolerance does not excuse the latter.
+        The tolerance does not excuse the latter. It also misses if a seed diverged or missed the
+        limit.
         """
-        if self.paper is None or self.ours is None or not self.agrees:
-            return self.agrees is False
+        if self.paper is None or not self.was_run:
+            return False
+        if self.diverged or self.missed or self.ours is None:
+            return True
         wrong_side = {"at least": self.ours < self.paper, "at most": self.ours > self.paper}
-        return wrong_side.get(self.holds, False)
+        return wrong_side.get(self.holds, abs(self.ours - self.paper) > self.tolerance)
 
 
 def compare(

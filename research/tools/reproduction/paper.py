@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple
 
-from research.base.configuration import check_names
+from research.base.configuration import check_names, check_type, field_types
 from research.base.file_status import exists
 from research.base.formats import Json
 from research.errors import UserError
@@ -141,14 +141,8 @@ def _record[Entry: (Number, Claim, OutsideComparison)](
         raise UserError(f"{where} is {entry!r}, but must be an object with {kind._fields[0]}")
     needed = [name for name in kind._fields if name not in kind._field_defaults]
     _check_keys(entry, needed, list(kind._field_defaults), where)
-    for name in ("value", "tolerance", "factor", "margin", "difference"):
-        if not isinstance(entry.get(name, 0), int | float):
-            raise UserError(f"{where} has the {name} {entry[name]!r}, which must be a number")
-    for name in RELATIONS:
-        if not isinstance(entry.get(name, 0), str | int | float):
-            raise UserError(f"{where}: `{name}` must be a name or a number")
-    if (holds := entry.get("holds", "equal")) not in get_args(Holds):
-        raise UserError(f"{where}: `holds` is {holds!r}, but must be one of {get_args(Holds)}")
+    for name, value in entry.items():
+        check_type(field_types(kind)[name], value, f"{where}: `{name}`")
     return kind(**entry)
 
 

@@ -42,11 +42,11 @@ def test_a_row_has_the_mean_over_the_seeds_and_the_papers_number() -> None:
     ]
     accuracy, sent = compare(numbers, measured, [0, 1, 2], PROVENANCE)
     assert (accuracy.paper, accuracy.ours, accuracy.spread) == (90.0, 90.0, 2.0)
-    assert accuracy.source == "table 1" and accuracy.seeds == [0, 1, 2] and accuracy.agrees
+    assert accuracy.source == "table 1" and accuracy.seeds == [0, 1, 2] and not accuracy.misses
     assert accuracy.command == "research reproduce x" and accuracy.commit == "abc"
     # This number is not random, and the paper does not report it.
     assert (sent.paper, sent.ours, sent.spread, sent.seeds) == (None, 12.0, None, [])
-    assert sent.agrees is None
+    assert not sent.misses
 
 
 @pytest.mark.parametrize(
@@ -66,9 +66,9 @@ def test_a_row_has_the_mean_over_the_seeds_and_the_papers_number() -> None:
 def test_when_a_result_agrees_with_the_paper(ours: float, holds: Any, agrees: bool) -> None:
     paper = Paper([Number("x", 10.0, "s", "figure 2", holds=holds)])
     [row] = compare(paper.numbers, [Measurement("x", ours, "s", 0.25, holds)], [0], PROVENANCE)
-    assert row.agrees is agrees
     text = " ".join(statement([row], paper))
     misses = not agrees or (ours, holds) in ((10.25, "at most"), (9.75, "at least"))
+    assert row.misses is misses
     assert ("Cause (x): not examined." in text) is misses
     expected = {"equal": "10 s (tolerance 0.25 s)", "at most": "≤ 10 s", "at least": "≥ 10 s"}
     verdict = "**misses**" if misses else "agrees"
@@ -117,7 +117,7 @@ def test_diverged_runs_are_reported_and_left_out_of_the_mean() -> None:
     some, all_, none = rows = compare(numbers, measured, [0, 1, 2], PROVENANCE)
     assert (some.ours, some.seeds, some.diverged) == (2.0, [0, 1, 2], [1])
     assert all_.ours is None and all_.diverged == [0, 1, 2] and none.diverged == []
-    assert (some.agrees, all_.agrees, none.agrees) == (False, False, None)
+    assert (some.misses, all_.misses, none.misses) == (True, True, False)
     table = markdown(rows)
     assert "| some | 2 % | 2.0 ± 1.4 %, 1 of 3 diverged (3 seeds) | **misses** |" in table
     assert "| all | 3 % | 3 of 3 diverged (3 seeds) | **misses** |" in table
@@ -136,7 +136,7 @@ def test_runs_that_miss_the_limit_are_reported_and_left_out_of_the_mean() -> Non
     some, all_, none = rows = compare(numbers, measured, [0, 1, 2], PROVENANCE)
     assert (some.ours, some.limit, some.missed) == (20.0, 50, [1])
     assert all_.ours is None and all_.missed == [0, 1, 2] and none.missed == []
-    assert (some.agrees, all_.agrees, none.agrees) == (False, False, None)
+    assert (some.misses, all_.misses, none.misses) == (True, True, False)
     table = markdown(rows)
     assert "| 20 rounds | 20 ± 14 rounds, 1 of 3 not in 50 rounds (3 seeds) | **misses** |" in table
     assert "| all | 30 rounds | 3 of 3 not in 50 rounds (3 seeds) | **misses** |" in table
@@ -364,7 +364,7 @@ def test_variants_for_accelerators_are_skipped_on_a_cpu(
     assert "[2/2] every_step, seed 1" in printed
     every_step, local = read_rows(tiny / "results.json")
     assert every_step.was_run and every_step.seeds == [0, 1]
-    assert not local.was_run and local.agrees is None and local.paper == 1
+    assert not local.was_run and not local.misses and local.paper == 1
     readme = (tiny / "README.md").read_text()
     assert "| local_sgd | 1 nats | not run here | not run |" in readme
     assert "1 of 2 rows were not run here." in printed

@@ -125,7 +125,7 @@ def test_a_number_agrees_only_if_it_could_have_missed(source, ours, our_test, ve
 def test_an_unknown_relation_of_a_number_is_an_error(tmp_path):
     number = {"name": "a", "value": 1, "unit": "", "source": "", "holds": "below"}
     (tmp_path / "paper.json").write_text(json.dumps(ABOUT | {"numbers": [number]}))
-    with pytest.raises(UserError, match="`holds` is 'below', but must be one of .*'at most'"):
+    with pytest.raises(UserError, match="`holds` is 'below', but must be .*'at most'"):
         load_paper(tmp_path / "paper.json")
 
 
@@ -137,7 +137,7 @@ def test_an_unknown_relation_of_a_number_is_an_error(tmp_path):
         ({"result": "a", "near": 1}, "with a `margin`"),
         ({"result": "a", "abov": 1}, "did you mean `above`"),
         ({"result": "a", "above": 1, "factor": "2"}, "must be a number"),
-        ({"result": "a", "above": [1]}, "must be a name or a number"),
+        ({"result": "a", "above": [1]}, "must be a string or a number"),
         ({"result": "a", "above": "c"}, "names 'c', which is not measured"),
     ],
 )
