@@ -29,7 +29,8 @@ class Option(NamedTuple):
 
 def options_of(record: Any, prefix: str = "--") -> dict[str, Option]:
     """Returns the fields of a record by their flags. An inner record comes before its fields."""
-    options, types = {}, field_types(type(record))
+    options: dict[str, Option] = {}
+    types = field_types(type(record))
     for field in fields(record):
         value, flag = getattr(record, field.name), prefix + field.name.replace("_", "-")
         options[flag] = Option(flag, type(record), field.name, value, types[field.name])

@@ -102,7 +102,8 @@ def override(experiment: "Experiment", words: list[str], prog: str) -> "Experime
     experiment, words = choose(experiment, ["--help" if word == "-h" else word for word in words])
     options = options_of(experiment)
     known = [flag for flag, option in options.items() if not is_dataclass(option.value)]
-    settings, topic = {}, None
+    settings: dict[str, Any] = {}
+    topic = None
     for word, *values in split_options(words):
         flag = word.replace("_", "-")
         if flag == "--help":

@@ -1,5 +1,6 @@
 """Reads `paper.json`, which says what a paper reports and claims. It is written by hand."""
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -143,6 +144,8 @@ def _record[Entry: (Number, Claim, OutsideComparison)](
     _check_keys(entry, needed, list(kind._field_defaults), where)
     for name, value in entry.items():
         check_type(field_types(kind)[name], value, f"{where}: `{name}`")
+        if isinstance(value, float) and not math.isfinite(value):
+            raise UserError(f"{where}: `{name}` is {value}, but must be a finite number")
     return kind(**entry)
 
 

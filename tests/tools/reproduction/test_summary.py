@@ -137,6 +137,7 @@ def test_an_unknown_relation_of_a_number_is_an_error(tmp_path):
         ({"result": "a", "near": 1}, "with a `margin`"),
         ({"result": "a", "abov": 1}, "did you mean `above`"),
         ({"result": "a", "above": 1, "factor": "2"}, "must be a number"),
+        ({"result": "a", "near": 1, "margin": float("inf")}, "must be a finite number"),
         ({"result": "a", "above": [1]}, "must be a string or a number"),
         ({"result": "a", "above": "c"}, "names 'c', which is not measured"),
     ],
