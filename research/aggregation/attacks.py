@@ -42,7 +42,7 @@ import numpy as np
 from research.aggregation.stages import AggregationContext, StackedUpdates, StageFunctions
 from research.aggregation.updates import (
     expand_weights,
-    finite_rows,
+    finite,
     inner_products,
     mean,
     normalize,
@@ -166,7 +166,7 @@ class UpdateAttack(Attack):
             x,
             self.send(view),
         )
-        is_finite = finite_rows(x)
+        is_finite = jax.vmap(finite)(x)
         x = jax.tree.map(lambda leaf: jnp.where(expand_weights(is_finite, leaf), leaf, 0), x)
         return x, alive & is_finite, view.state
 

@@ -60,7 +60,15 @@ class Bucketing(Stage):
     """Number of groups G, at most the number of clients per round."""
 
     def functions(self, earlier: Sequence[Stage]) -> StageFunctions:
-        return average_groups(self.groups)
+        def apply(
+            x: StackedUpdates, state: Tree, context: AggregationContext
+        ) -> tuple[StackedUpdates, Tree]:
+            group = assign_groups(context, self.groups)
+            count = _sum_groups(x.alive.astype(jnp.float32), group, self.groups)
+            totals = jax.tree.map(lambda leaf: _sum_groups(leaf, group, self.groups), x.updates)
+            return _means(totals, count), state
+
+        return StageFunctions("groups", "all", "all", apply, needs_uniform_weights=True)
 
     def check_senders(self, senders: Senders, earlier: Sequence[Stage]) -> Senders:
         if self.groups > senders.number:
@@ -115,20 +123,6 @@ class SecureSum(Stage):
                 "fewer bits in secure-sum"
             )
         return FixedPoint(ROUNDING * norms[-1], self.bits)
-
-
-def average_groups(groups: int) -> StageFunctions:
-    """Returns the stage that averages each of G = `groups` random groups (bucketing)."""
-
-    def apply(
-        x: StackedUpdates, state: Tree, context: AggregationContext
-    ) -> tuple[StackedUpdates, Tree]:
-        group = assign_groups(context, groups)
-        count = _sum_groups(x.alive.astype(jnp.float32), group, groups)
-        totals = jax.tree.map(lambda leaf: _sum_groups(leaf, group, groups), x.updates)
-        return _means(totals, count), state
-
-    return StageFunctions("groups", "all", "all", apply, needs_uniform_weights=True)
 
 
 def average_secure_groups(groups: int, codec: FixedPoint) -> StageFunctions:

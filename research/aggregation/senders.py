@@ -13,7 +13,6 @@ Checked against these rules in NumPy, with arrays of zeros and of very different
 is known.
 """
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -25,7 +24,7 @@ import optax
 from research.aggregation.stages import AggregationContext, Stage, StageFunctions
 from research.base import Tree
 from research.base.configuration import PositiveFloat, PositiveShare
-from research.communication.codecs import CODECS, Codec, divides, join, split
+from research.communication.codecs import CODECS, divides, join, split
 from research.communication.message import itemsize
 from research.communication.top_k import num_sent
 
@@ -50,7 +49,31 @@ class Quantize(Stage):
     """Format of the values."""
 
     def functions(self, earlier: Sequence[Stage]) -> StageFunctions:
-        return quantize(self.codec, CODECS[self.codec]())
+        codec = CODECS[self.codec]()
+
+        def apply(x: Tree, state: Tree, context: AggregationContext) -> tuple[Tree, Tree]:
+            leaves, structure = jax.tree.flatten(x)
+            decoded = [
+                quantize_leaf(leaf, jax.random.fold_in(context.key, number))
+                for number, leaf in enumerate(leaves)
+            ]
+            return jax.tree.unflatten(structure, decoded), state
+
+        def quantize_leaf(leaf: jax.Array, key: jax.Array) -> jax.Array:
+            if not divides(leaf.shape, 1, codec.lanes):
+                return leaf
+            parts = split(leaf, 1, codec.lanes)  # [1, lanes, ...]
+            return join(codec.decode(codec.encode(parts, key)), leaf.shape).astype(leaf.dtype)
+
+        def bytes_sent(like: Tree) -> int:
+            return sum(bytes_of_leaf(leaf) for leaf in jax.tree.leaves(like))
+
+        def bytes_of_leaf(leaf: Any) -> int:
+            if not divides(leaf.shape, 1, codec.lanes):
+                return leaf.size * itemsize(leaf.dtype)
+            return sum(itemsize(dtype) * count for dtype, count in codec.contents(leaf.size))
+
+        return StageFunctions(self.codec, "one", "one", apply, bytes_sent=bytes_sent)
 
 
 @dataclass(frozen=True)
@@ -61,70 +84,27 @@ class Sparsify(Stage):
     """Share of the entries to send."""
 
     def functions(self, earlier: Sequence[Stage]) -> StageFunctions:
-        return keep_largest(self.ratio)
+        def apply(x: Tree, state: Tree, context: AggregationContext) -> tuple[Tree, Tree]:
+            return jax.tree.map(sparsify_leaf, x), state
+
+        def sparsify_leaf(leaf: jax.Array) -> jax.Array:
+            flat = leaf.reshape(-1)
+            _, indices = jax.lax.top_k(jnp.abs(flat), num_sent(leaf.size, self.ratio))
+            return jnp.zeros_like(flat).at[indices].set(flat[indices]).reshape(leaf.shape)
+
+        def bytes_sent(like: Tree) -> int:
+            leaves = jax.tree.leaves(like)
+            return sum(num_sent(x.size, self.ratio) * (itemsize(x.dtype) + 4) for x in leaves)
+
+        return StageFunctions("top_k", "one", "one", apply, bytes_sent=bytes_sent)
 
 
 def clip(bound: float) -> StageFunctions:
     """Returns the stage that clips updates to a norm of C = `bound`."""
 
     def apply(x: Tree, state: Tree, context: AggregationContext) -> tuple[Tree, Tree]:
-        return clip_tree(x, bound), state
+        norm = optax.tree.norm(x)
+        scale = jnp.where(norm > bound, bound / jnp.where(norm > 0, norm, 1), 1)
+        return jax.tree.map(lambda leaf: scale * leaf, x), state
 
     return StageFunctions("clip", "one", "one", apply, bounds_norm=True)
-
-
-def clip_tree(x: Tree, bound: jax.Array | float) -> Tree:
-    """Returns x · min(1, C / ‖x‖₂) with C = `bound`."""
-    norm = optax.tree.norm(x)
-    scale = jnp.where(norm > bound, bound / jnp.where(norm > 0, norm, 1), 1)
-    return jax.tree.map(lambda leaf: scale * leaf, x)
-
-
-def quantize(name: str, codec: Codec) -> StageFunctions:
-    """Returns the stage that encodes and decodes each array of an update by `codec`.
-
-    `name` is the name of the codec.
-    """
-
-    def apply(x: Tree, state: Tree, context: AggregationContext) -> tuple[Tree, Tree]:
-        leaves, structure = jax.tree.flatten(x)
-        decoded = [
-            quantize_leaf(leaf, jax.random.fold_in(context.key, number))
-            for number, leaf in enumerate(leaves)
-        ]
-        return jax.tree.unflatten(structure, decoded), state
-
-    def quantize_leaf(leaf: jax.Array, key: jax.Array) -> jax.Array:
-        if not divides(leaf.shape, 1, codec.lanes):
-            return leaf
-        parts = split(leaf, 1, codec.lanes)  # [1, lanes, ...]
-        return join(codec.decode(codec.encode(parts, key)), leaf.shape).astype(leaf.dtype)
-
-    def bytes_sent(like: Tree) -> int:
-        return sum(bytes_of_leaf(leaf) for leaf in jax.tree.leaves(like))
-
-    def bytes_of_leaf(leaf: Any) -> int:
-        size = math.prod(leaf.shape)
-        if not divides(leaf.shape, 1, codec.lanes):
-            return size * itemsize(leaf.dtype)
-        return sum(itemsize(dtype) * count for dtype, count in codec.contents(size))
-
-    return StageFunctions(name, "one", "one", apply, bytes_sent=bytes_sent)
-
-
-def keep_largest(ratio: float) -> StageFunctions:
-    """Returns the stage that keeps a share `ratio` of each array's entries, the largest ones."""
-
-    def apply(x: Tree, state: Tree, context: AggregationContext) -> tuple[Tree, Tree]:
-        return jax.tree.map(sparsify_leaf, x), state
-
-    def sparsify_leaf(leaf: jax.Array) -> jax.Array:
-        flat = leaf.reshape(-1)
-        _, indices = jax.lax.top_k(jnp.abs(flat), num_sent(leaf.size, ratio))
-        return jnp.zeros_like(flat).at[indices].set(flat[indices]).reshape(leaf.shape)
-
-    def bytes_sent(like: Tree) -> int:
-        leaves = jax.tree.leaves(like)
-        return sum(num_sent(math.prod(x.shape), ratio) * (itemsize(x.dtype) + 4) for x in leaves)
-
-    return StageFunctions("top_k", "one", "one", apply, bytes_sent=bytes_sent)

@@ -64,14 +64,6 @@ def finite(tree: Tree) -> jax.Array:
     return jnp.all(jnp.stack(leaves))
 
 
-def finite_rows(x: Tree) -> jax.Array:
-    """Returns whether all numbers of each update x_i are finite, bool [n]."""
-    parts = jax.tree.map(
-        lambda leaf: jnp.all(jnp.isfinite(leaf), axis=tuple(range(1, leaf.ndim))), x
-    )
-    return jnp.all(jnp.stack(jax.tree.leaves(parts)), axis=0)
-
-
 def _squared_norms(rows: jax.Array) -> jax.Array:
     return jnp.sum(rows.astype(jnp.float32) ** 2, axis=tuple(range(1, rows.ndim)))
 

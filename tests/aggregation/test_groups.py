@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from research.aggregation.groups import (
+    Bucketing,
     assign_groups,
-    average_groups,
     average_secure_groups,
     check_groups,
     ring_sums,
@@ -60,7 +60,8 @@ def test_groups_have_nearly_equal_sizes_in_any_order_of_clients() -> None:
 
 
 def test_bucketing_averages_the_clients_that_answered() -> None:
-    result, _ = jax.jit(average_groups(GROUPS).apply)(stacked_updates(), (), aggregation_context())
+    stage = Bucketing(GROUPS).functions([])
+    result, _ = jax.jit(stage.apply)(stacked_updates(), (), aggregation_context())
     group = np.asarray(assign_groups(aggregation_context(), GROUPS))
     for number in range(GROUPS):
         members = (group == number) & ALIVE

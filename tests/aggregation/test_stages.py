@@ -7,9 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.aggregation.senders import clip, keep_largest, quantize
+from research.aggregation.senders import Quantize, Sparsify, clip
 from research.aggregation.stages import AggregationContext, StageFunctions, check_chain, mean
-from research.communication.codecs import CODECS
 from research.errors import UserError
 
 ROUND = AggregationContext(jnp.int32(0), jax.random.key(0))
@@ -35,7 +34,7 @@ NOISE = StageFunctions("noise", "sum", "sum", identity, charges=True)
     "stages",
     [
         [mean()],
-        [clip(1.0), quantize("int8", CODECS["int8"]()), mean()],
+        [clip(1.0), Quantize("int8").functions([]), mean()],
         [clip(1.0), MEDIAN],
         [MIXING, MEDIAN],
         [MIXING, mean()],
@@ -106,20 +105,20 @@ def test_quantized_values_and_their_size() -> None:
 
     Signs take a bit per value. The 5 values of `b` do not fill a byte, so they are sent in full.
     """
-    got, _ = quantize("int8", CODECS["int8"]()).apply(UPDATE, (), ROUND)
+    got, _ = Quantize("int8").functions([]).apply(UPDATE, (), ROUND)
     for name, leaf in UPDATE.items():
         scale = np.abs(leaf).max() / 127
         np.testing.assert_allclose(got[name], scale * np.round(leaf / scale), atol=1e-6)
-    assert quantize("int8", CODECS["int8"]()).bytes_sent(UPDATE) == 16 * 24 + 4 + 5 + 4  # type: ignore
-    got, _ = quantize("sign", CODECS["sign"]()).apply(UPDATE, (), ROUND)
+    assert Quantize("int8").functions([]).bytes_sent(UPDATE) == 16 * 24 + 4 + 5 + 4  # type: ignore
+    got, _ = Quantize("sign").functions([]).apply(UPDATE, (), ROUND)
     w = UPDATE["w"]
     np.testing.assert_allclose(got["w"], np.abs(w).mean() * np.where(w >= 0, 1, -1), rtol=1e-5)
     np.testing.assert_array_equal(got["b"], UPDATE["b"])
-    assert quantize("sign", CODECS["sign"]()).bytes_sent(UPDATE) == 16 * 24 // 8 + 4 + 5 * 4  # type: ignore
+    assert Quantize("sign").functions([]).bytes_sent(UPDATE) == 16 * 24 // 8 + 4 + 5 * 4  # type: ignore
 
 
 def test_sparsification_keeps_the_largest_entries_of_every_array() -> None:
-    stage = keep_largest(0.1)
+    stage = Sparsify(0.1).functions([])
     got, _ = stage.apply(UPDATE, (), ROUND)
     for name, leaf in UPDATE.items():
         count = max(1, round(0.1 * leaf.size))

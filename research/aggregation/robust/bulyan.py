@@ -28,22 +28,6 @@ from research.aggregation.updates import expand_weights, squared_distances
 from research.base import Tree
 
 
-def bulyan(x: Tree, alive: jax.Array, byzantine: int) -> Tree:
-    """Returns the result of Bulyan, with f = `byzantine`."""
-    theta = jnp.sum(alive) - 2 * byzantine
-    selected = select(squared_distances(x), alive, byzantine)
-    middle = median(x, selected)
-    is_nearest = jnp.arange(len(alive)) < theta - 2 * byzantine  # after sorting by distance
-
-    def average_leaf(leaf: jax.Array, center: jax.Array) -> jax.Array:
-        distance = jnp.where(expand_weights(selected, leaf), jnp.abs(leaf - center), jnp.inf)
-        _, ordered = jax.lax.sort((distance, leaf), dimension=0, num_keys=1)
-        nearest = jnp.where(expand_weights(is_nearest, leaf), ordered, 0)
-        return jnp.sum(nearest, axis=0) / (theta - 2 * byzantine)
-
-    return jax.tree.map(average_leaf, x, middle)
-
-
 def select(distances: jax.Array, alive: jax.Array, byzantine: int) -> jax.Array:
     """Returns a mask of S, bool [n], from squared `distances` [n, n]."""
     theta = jnp.sum(alive) - 2 * byzantine
@@ -64,4 +48,15 @@ class Bulyan(RobustRule):
     offset: ClassVar[int] = 3
 
     def combine(self, x: Tree, alive: jax.Array, previous: Tree) -> Tree:
-        return bulyan(x, alive, self.byzantine)
+        theta = jnp.sum(alive) - 2 * self.byzantine
+        selected = select(squared_distances(x), alive, self.byzantine)
+        middle = median(x, selected)
+        is_nearest = jnp.arange(len(alive)) < theta - 2 * self.byzantine  # once they are sorted
+
+        def average_leaf(leaf: jax.Array, center: jax.Array) -> jax.Array:
+            distance = jnp.where(expand_weights(selected, leaf), jnp.abs(leaf - center), jnp.inf)
+            _, ordered = jax.lax.sort((distance, leaf), dimension=0, num_keys=1)
+            nearest = jnp.where(expand_weights(is_nearest, leaf), ordered, 0)
+            return jnp.sum(nearest, axis=0) / (theta - 2 * self.byzantine)
+
+        return jax.tree.map(average_leaf, x, middle)

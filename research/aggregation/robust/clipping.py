@@ -31,21 +31,6 @@ STEPS = 3
 """Number of iterations L of centered clipping."""
 
 
-def norm_clipping(x: Tree, alive: jax.Array, radius: float) -> Tree:
-    """Returns the mean of the updates after clipping them to the norm τ = `radius`."""
-    zero = jax.tree.map(lambda leaf: jnp.zeros_like(leaf[0]), x)
-    return _clipped_step(x, alive, zero, radius)
-
-
-def centered_clipping(x: Tree, alive: jax.Array, center: Tree, radius: float) -> Tree:
-    """Returns v after L steps from `center`, with τ = `radius`."""
-
-    def step(v: Tree, _: None) -> tuple[Tree, None]:
-        return _clipped_step(x, alive, v, radius), None
-
-    return jax.lax.scan(step, widened(center), None, length=STEPS)[0]
-
-
 def _clipped_step(x: Tree, alive: jax.Array, v: Tree, radius: float) -> Tree:
     """Returns v + 1/n · Σ_i (x_i - v)·min(1, τ / ‖x_i - v‖)."""
     distance = jnp.sqrt(squared_distances_to(x, v))
@@ -67,7 +52,8 @@ class NormClipping(RobustRule):
     """Maximum norm τ of an update."""
 
     def combine(self, x: Tree, alive: jax.Array, previous: Tree) -> Tree:
-        return norm_clipping(x, alive, self.radius)
+        zero = jax.tree.map(lambda leaf: jnp.zeros_like(leaf[0]), x)
+        return _clipped_step(x, alive, zero, self.radius)
 
 
 @dataclass(frozen=True)
@@ -80,4 +66,7 @@ class CenteredClipping(RobustRule):
     """Maximum distance τ of an update from the previous result."""
 
     def combine(self, x: Tree, alive: jax.Array, previous: Tree) -> Tree:
-        return centered_clipping(x, alive, previous, self.radius)
+        def step(v: Tree, _: None) -> tuple[Tree, None]:
+            return _clipped_step(x, alive, v, self.radius), None
+
+        return jax.lax.scan(step, widened(previous), None, length=STEPS)[0]

@@ -52,19 +52,6 @@ def median(x: Tree, alive: jax.Array) -> Tree:
     return jax.tree.map(median_of_leaf, x)
 
 
-def trimmed_mean(x: Tree, alive: jax.Array, byzantine: int) -> Tree:
-    """Returns the mean of every coordinate without the f = `byzantine` values at each end."""
-    count = jnp.sum(alive)
-    rank = jnp.arange(len(alive))
-    is_kept = (rank >= byzantine) & (rank < count - byzantine)
-
-    def mean_of_leaf(leaf: jax.Array) -> jax.Array:
-        kept = jnp.where(expand_weights(is_kept, leaf), sort_alive(leaf, alive), 0)
-        return jnp.sum(kept, axis=0) / (count - 2 * byzantine)
-
-    return jax.tree.map(mean_of_leaf, x)
-
-
 def sort_alive(leaf: jax.Array, alive: jax.Array) -> jax.Array:
     """Returns `leaf` [n, ...] sorted along n. Updates that are not alive come last, as infinity."""
     return jnp.sort(jnp.where(expand_weights(alive, leaf), leaf, jnp.inf), axis=0)
@@ -83,4 +70,12 @@ class TrimmedMean(RobustRule):
     """Averages every coordinate without its f smallest and largest values (Yin et al. 2018)."""
 
     def combine(self, x: Tree, alive: jax.Array, previous: Tree) -> Tree:
-        return trimmed_mean(x, alive, self.byzantine)
+        count = jnp.sum(alive)
+        rank = jnp.arange(len(alive))
+        is_kept = (rank >= self.byzantine) & (rank < count - self.byzantine)
+
+        def mean_of_leaf(leaf: jax.Array) -> jax.Array:
+            kept = jnp.where(expand_weights(is_kept, leaf), sort_alive(leaf, alive), 0)
+            return jnp.sum(kept, axis=0) / (count - 2 * self.byzantine)
+
+        return jax.tree.map(mean_of_leaf, x)

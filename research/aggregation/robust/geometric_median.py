@@ -38,24 +38,18 @@ SMOOTHING = 1e-6
 """Lower bound ν of the distances."""
 
 
-def geometric_median(x: Tree, alive: jax.Array) -> Tree:
-    """Returns v for the updates that are alive."""
-
-    def step(v: Tree, _: None) -> tuple[Tree, None]:
-        distance = jnp.sqrt(squared_distances_to(x, v))
-        is_at_v = alive & (distance <= SMOOTHING)
-        a = (alive & ~is_at_v) / jnp.maximum(SMOOTHING, distance)
-        target = weighted_sum(x, a / jnp.where(jnp.any(a > 0), jnp.sum(a), 1))
-        m, r = jnp.sum(is_at_v), jnp.sum(a) * optax.tree.norm(optax.tree.sub(target, v))
-        factor = jnp.where(r > m, 1 - m / jnp.maximum(r, 1), 0)
-        return jax.tree.map(lambda t, v: factor * t + (1 - factor) * v, target, v), None
-
-    return jax.lax.scan(step, widened(median(x, alive)), None, length=STEPS)[0]
-
-
 @dataclass(frozen=True)
 class GeometricMedian(RobustRule):
     """Takes the point with the smallest sum of distances to all updates (Pillutla et al. 2019)."""
 
     def combine(self, x: Tree, alive: jax.Array, previous: Tree) -> Tree:
-        return geometric_median(x, alive)
+        def step(v: Tree, _: None) -> tuple[Tree, None]:
+            distance = jnp.sqrt(squared_distances_to(x, v))
+            is_at_v = alive & (distance <= SMOOTHING)
+            a = (alive & ~is_at_v) / jnp.maximum(SMOOTHING, distance)
+            target = weighted_sum(x, a / jnp.where(jnp.any(a > 0), jnp.sum(a), 1))
+            m, r = jnp.sum(is_at_v), jnp.sum(a) * optax.tree.norm(optax.tree.sub(target, v))
+            factor = jnp.where(r > m, 1 - m / jnp.maximum(r, 1), 0)
+            return jax.tree.map(lambda t, v: factor * t + (1 - factor) * v, target, v), None
+
+        return jax.lax.scan(step, widened(median(x, alive)), None, length=STEPS)[0]

@@ -28,20 +28,6 @@ from research.aggregation.updates import nearest, squared_distances, weighted_su
 from research.base import Tree
 
 
-def krum(x: Tree, alive: jax.Array, byzantine: int) -> Tree:
-    """Returns x_{i*}, with f = `byzantine`."""
-    best = jnp.argmin(scores(squared_distances(x), alive, byzantine))
-    return jax.tree.map(lambda leaf: leaf[best], x)
-
-
-def multi_krum(x: Tree, alive: jax.Array, byzantine: int) -> Tree:
-    """Returns the mean of the n - f updates with the smallest scores, with f = `byzantine`."""
-    count = jnp.sum(alive) - byzantine
-    score = scores(squared_distances(x), alive, byzantine)
-    chosen = nearest(score[None], alive, count)[0]
-    return weighted_sum(x, chosen / count)
-
-
 def scores(distances: jax.Array, alive: jax.Array, byzantine: int) -> jax.Array:
     """Returns s [n] from squared `distances` [n, n]: infinity for updates that are not alive."""
     others = jnp.where(jnp.eye(len(alive), dtype=bool), jnp.inf, distances)
@@ -57,7 +43,8 @@ class Krum(RobustRule):
     offset: ClassVar[int] = 3
 
     def combine(self, x: Tree, alive: jax.Array, previous: Tree) -> Tree:
-        return krum(x, alive, self.byzantine)
+        best = jnp.argmin(scores(squared_distances(x), alive, self.byzantine))  # i*
+        return jax.tree.map(lambda leaf: leaf[best], x)
 
 
 @dataclass(frozen=True)
@@ -67,4 +54,7 @@ class MultiKrum(RobustRule):
     offset: ClassVar[int] = 3
 
     def combine(self, x: Tree, alive: jax.Array, previous: Tree) -> Tree:
-        return multi_krum(x, alive, self.byzantine)
+        count = jnp.sum(alive) - self.byzantine
+        score = scores(squared_distances(x), alive, self.byzantine)
+        chosen = nearest(score[None], alive, count)[0]
+        return weighted_sum(x, chosen / count)

@@ -186,7 +186,7 @@ def combine_gathered(
             tree = jax.tree.map(
                 lambda m, g: momentum * m + (1 - momentum) * g, state.momentum, tree
             )
-            new_momentum = _where(is_alive, tree, state.momentum)
+            new_momentum = jax.tree.map(partial(jnp.where, is_alive), tree, state.momentum)
         tree = jax.tree.map(lambda x: jnp.where(is_alive, x, 0), tree)
         alive = context.replicas.gather(is_alive)  # [replicas]
         x = context.map_leaves(lambda spec, leaf: _gather(leaf, context, spec), tree)
@@ -214,10 +214,6 @@ def _gather(leaf: jax.Array, context: StepContext, spec: P | None) -> jax.Array:
     """Returns `leaf`, which is sharded by `spec`, of all replicas: [replicas, ...]."""
     stacked_spec = None if spec is None else P(None, *spec)
     return _constrain_sharding(context.replicas.gather(leaf, spec), stacked_spec)
-
-
-def _where(condition: jax.Array, tree: Tree, otherwise: Tree) -> Tree:
-    return jax.tree.map(lambda new, old: jnp.where(condition, new, old), tree, otherwise)
 
 
 def _constrain_sharding(leaf: jax.Array, spec: P | None) -> jax.Array:
