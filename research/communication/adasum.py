@@ -15,6 +15,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from research.base import Tree
+from research.communication.codecs import not_zero
 from research.communication.collective import Collective, Replicas, StepContext, leaves_by_name
 from research.communication.gossip import pair_distances, pair_messages
 from research.communication.message import Message
@@ -49,10 +50,4 @@ def adasum(count: int) -> Collective:
 
 def _adasum(g: jax.Array, h: jax.Array) -> jax.Array:
     dot = jnp.sum(g * h)
-    return (1 - dot / _not_zero(2 * jnp.sum(g**2))) * g + (
-        1 - dot / _not_zero(2 * jnp.sum(h**2))
-    ) * h
-
-
-def _not_zero(x: jax.Array) -> jax.Array:
-    return jnp.where(x > 0, x, 1.0)
+    return (1 - dot / not_zero(2 * jnp.sum(g**2))) * g + (1 - dot / not_zero(2 * jnp.sum(h**2))) * h

@@ -342,11 +342,6 @@ def broadcast_over_parts(scale: jax.Array, like: jax.Array) -> jax.Array:
     return scale.reshape(-1, *[1] * (like.ndim - 1))
 
 
-def size_of_a_part(parts: jax.Array) -> int:
-    """Returns the number of elements of a part."""
-    return math.prod(parts.shape[1:])
-
-
 LARGEST = 127
 """Largest int8 whose negative is also an int8."""
 
@@ -367,7 +362,7 @@ def int8() -> Codec:
 
     def encode(parts: jax.Array, key: jax.Array) -> Code:
         scale = jnp.max(jnp.abs(parts), axis=axes_of_a_part(parts)) / LARGEST
-        levels = jnp.round(parts / broadcast_over_parts(_not_zero(scale), parts))
+        levels = jnp.round(parts / broadcast_over_parts(not_zero(scale), parts))
         return levels.astype(jnp.int8), scale
 
     return Codec(encode, _decode_levels, _levels_and_scale)
@@ -377,7 +372,7 @@ def sign() -> Codec:
     """Returns the codec that sends 1/32 of the bytes: each byte holds eight signs."""
 
     def encode(parts: jax.Array, key: jax.Array) -> Code:
-        scale = jnp.sum(jnp.abs(parts), axis=axes_of_a_part(parts)) / size_of_a_part(parts)
+        scale = jnp.sum(jnp.abs(parts), axis=axes_of_a_part(parts)) / math.prod(parts.shape[1:])
         bits = (parts >= 0).astype(jnp.uint8)  # [parts, 8, ...]
         weights = (1 << jnp.arange(8, dtype=jnp.uint8)).reshape(1, 8, *[1] * (parts.ndim - 2))
         return jnp.sum(bits * weights, axis=1, dtype=jnp.uint8), scale
@@ -405,7 +400,7 @@ def linear(bits: int) -> Codec:
         low = jnp.min(parts, axis=axes_of_a_part(parts))
         above = parts - broadcast_over_parts(low, parts)
         scale = jnp.max(above, axis=axes_of_a_part(parts)) / (2**bits - 1)
-        levels = jnp.round(above / broadcast_over_parts(_not_zero(scale), parts))
+        levels = jnp.round(above / broadcast_over_parts(not_zero(scale), parts))
         return transposed(levels.astype(jnp.uint8), bits), scale, low
 
     def decode(code: Code) -> jax.Array:
@@ -420,7 +415,7 @@ def qsgd() -> Codec:
 
     def encode(parts: jax.Array, key: jax.Array) -> Code:
         scale = jnp.sqrt(jnp.sum(parts**2, axis=axes_of_a_part(parts))) / LARGEST
-        scaled = parts / broadcast_over_parts(_not_zero(scale), parts)
+        scaled = parts / broadcast_over_parts(not_zero(scale), parts)
         levels = jnp.floor(scaled + jax.random.uniform(key, parts.shape))
         return levels.astype(jnp.int8), scale
 
@@ -436,7 +431,8 @@ def _levels_and_scale(size: int) -> list[tuple[str, int]]:
     return [("int8", size), ("float32", 1)]
 
 
-def _not_zero(scale: jax.Array) -> jax.Array:
+def not_zero(scale: jax.Array) -> jax.Array:
+    """Returns a divisor that is 1 where `scale` is 0."""
     return jnp.where(scale > 0, scale, 1.0)
 
 

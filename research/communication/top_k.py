@@ -91,7 +91,7 @@ def top_k(ratio: float, momentum: float = 0.0, whole_vectors: bool = False) -> C
             return total.reshape(v.shape), not_sent.reshape(v.shape)
 
         def average_leaf(
-            name: str, spec: PartitionSpec | None, g: jax.Array, u: jax.Array, v: jax.Array
+            spec: PartitionSpec | None, g: jax.Array, name: str, u: jax.Array, v: jax.Array
         ) -> tuple[jax.Array, ...]:
             # A replica that is not alive sends zeros, and keeps its residual.
             alive = jnp.ones((), bool) if context.alive is None else context.alive
@@ -107,16 +107,9 @@ def top_k(ratio: float, momentum: float = 0.0, whole_vectors: bool = False) -> C
             )
             return total / context.num_alive, u_next, v_next
 
-        leaves, structure = jax.tree.flatten(tree)
         names = [name for name, _ in leaves_by_name(tree)]
-        specs = context.specs or (None,) * len(leaves)
-        results = [
-            average_leaf(*args)
-            for args in zip(names, specs, leaves, *map(jax.tree.leaves, state), strict=True)
-        ]
-        result, velocity, values = (
-            jax.tree.unflatten(structure, part) for part in zip(*results, strict=True)
-        )
+        results = context.map_leaves(average_leaf, tree, names, *state)
+        result, velocity, values = jax.tree.transpose(jax.tree.structure(tree), None, results)
         return result, Residual(velocity, values)
 
     def messages(shapes: Tree, replicas: Replicas) -> list[Message]:
