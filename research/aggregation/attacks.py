@@ -50,7 +50,6 @@ from research.aggregation.updates import (
 )
 from research.base import Tree
 from research.base.configuration import Decay, FiniteFloat, NonNegativeInt, PositiveInt
-from research.base.signatures import signature_of
 from research.data import (
     Dataset,
     FederatedDataset,
@@ -172,15 +171,13 @@ class UpdateAttack(Attack):
 
     def stage(self, byzantine: np.ndarray) -> StageFunctions:
         """Returns the attack as a stage. `byzantine` [population] marks the attackers."""
-        takes_senders = "senders" in signature_of(self.apply).parameters  # an override need not
 
         def apply(
             x: StackedUpdates, state: Tree, context: AggregationContext
         ) -> tuple[StackedUpdates, Tree]:
             is_byzantine = jnp.asarray(byzantine)[context.clients]
-            senders = {"senders": context.clients} if takes_senders else {}
             updates, alive, state = self.apply(
-                x.updates, x.alive, is_byzantine, state, context.step, context.key, **senders
+                x.updates, x.alive, is_byzantine, state, context.step, context.key, context.clients
             )
             return StackedUpdates(updates, jnp.where(alive, x.weight, 0)), state
 

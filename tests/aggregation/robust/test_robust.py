@@ -274,17 +274,6 @@ def test_mimic_copies_the_honest_update_farthest_along_the_widest_direction() ->
     assert flat(sent).shape == flat(UPDATES).shape
 
 
-def test_an_attack_can_override_apply_without_the_senders():
-    class Silent(SignFlip):
-        def apply(self, x, alive, byzantine, state, step, key):
-            return x, alive & ~byzantine, state
-
-    context = AggregationContext(jnp.int32(0), jax.random.key(0), clients=np.array([2, 0]))
-    updates = StackedUpdates(np.ones((2, 1)), np.ones(2))
-    sent, _ = Silent().stage(np.arange(3) == 2).apply(updates, (), context)
-    assert sent.weight.tolist() == [0, 1]
-
-
 def test_after_its_warmup_mimic_copies_the_same_client_in_any_row() -> None:
     """Client 4 is the attacker. On a line, the farthest honest client is the first or the last."""
     stage = Mimic(warmup=1).stage(np.arange(5) == 4)
