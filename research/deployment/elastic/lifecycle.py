@@ -162,7 +162,7 @@ class Lifecycle:
         for host in self._hosts:
             count = min(host.free, layout.processes - rank)
             host.ranks = list(range(rank, rank + count))
-            host.all_ended, host.fetched = not count, False
+            host.fetched = False
             rank += count
         self.snapshot = self._hosts.request_newest_snapshot(self.number)
         address = self._hosts.own_address() if self._address == "0.0.0.0" else self._address
@@ -192,6 +192,7 @@ class Lifecycle:
         if warning := self._run.why_it_cannot_shrink(layout):
             self._hosts.log(f"warning: {warning}", once=True)
         for host in participants:
+            host.all_ended = False
             host.connection.send(
                 Start(
                     self.number,

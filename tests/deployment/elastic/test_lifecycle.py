@@ -28,6 +28,10 @@ from research.parallel.spmd.mesh import AXES
 class Service:
     """A coordination service that never fails."""
 
+    def start(self, host: str | None, processes: int) -> None: ...
+
+    def end(self) -> None: ...
+
     def is_alive(self) -> bool:
         return True
 
@@ -42,6 +46,8 @@ class Connection:
 
     def send(self, message: Any) -> None:
         self.sent.append(message)
+
+    def close(self) -> None: ...
 
     def count(self, kind: type) -> int:
         return sum(isinstance(message, kind) for message in self.sent)
@@ -99,6 +105,24 @@ def test_a_stop_waits_for_a_long_save_but_not_for_a_compilation(ending, phase, k
     assert connection.count(Kill) == 0
     lifecycle.tick(now + SAVE_SECONDS + 1)
     assert connection.count(Kill) == kills
+
+
+def test_a_host_that_is_lost_before_the_start_does_not_hold_the_others(monkeypatch):
+    """No worker has begun, so no agent will report the end of this generation."""
+    monkeypatch.setattr(module, "CoordinationService", Service)
+    options = Options(["python", "train.py"], 1, 1, 2, "127.0.0.1:1")
+    hosts, run = Hosts(multi_host=True), Run(options)
+    run.set_requirements(Requirements({}, None, 1))
+    for name in "ab":
+        hosts.add(Connection(), Hello(name, 1, {}, 1, None))
+    for host in hosts:
+        host.free, host.is_known = 1, True
+    lifecycle = Lifecycle(options, "127.0.0.1", hosts, run)
+    lifecycle.tick(time.monotonic())
+    assert lifecycle.state == "starting"
+    lifecycle.remove_host(host)
+    lifecycle.tick(time.monotonic())
+    assert lifecycle.state == "gathering"
 
 
 def test_a_generation_continues_from_a_step_that_process_0_has_logged():
