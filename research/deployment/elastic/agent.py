@@ -24,7 +24,6 @@ from research.deployment.elastic.channel import Channel, Credentials
 from research.deployment.elastic.host_snapshots import HostSnapshots
 from research.deployment.elastic.hosts import fingerprint
 from research.deployment.elastic.messages import (
-    AllEnded,
     Connection,
     Exit,
     Fetch,
@@ -33,13 +32,10 @@ from research.deployment.elastic.messages import (
     Hello,
     HostStatus,
     Kill,
-    Leaving,
     Log,
     Pause,
     Requirements,
-    StacksWritten,
     Start,
-    Started,
     StartFailed,
     Stop,
     ToAgent,
@@ -180,6 +176,7 @@ class Agent:
         self._generation = 0
         self._steady = False  # whether the workers train, so that others may start
         self._signals: list[int] = []  # received by this process
+        self._leaving: str | None = None  # the name under which the last one is reported
 
     def serve(self) -> int:
         """Runs until the run has ended. Returns the exit status."""
@@ -253,8 +250,7 @@ class Agent:
         )
         for requirements in self._slots.requirements():
             self._send(WorkerReady(requirements))
-        if self._signals:  # it came while there was no connection
-            self._report_leaving()
+        self._send_heartbeat()
 
     def _on_message(self, connection: Connection, message: ToAgent | None) -> None:
         """Handles a message, or the end of the connection."""
@@ -278,20 +274,19 @@ class Agent:
                 self._start(message)
             case Stop():
                 self._slots.request_stop(message.reason)
-                self._report_if_all_ended()
             case Kill():
                 self._slots.kill()
-                self._report_if_all_ended()
             case Pause():
                 self._slots.pause(message.rank)
             case WriteStacks():
-                self._send(StacksWritten(tuple(self._slots.write_stacks())))
+                self._slots.write_stacks()
 
     def _disconnect(self) -> None:
         """Kills the workers, because the controller may already have replaced them."""
         if self._connection is not None:
             self._connection.close()
         self._connection, self._disconnected_since = None, time.monotonic()
+        self._generation = 0  # a new controller may use the same number
         self._slots.kill()
 
     def _send(self, message: ToController) -> None:
@@ -306,7 +301,9 @@ class Agent:
         available = self._slots.available()
         snapshots = None if self._slots.active() else self._snapshots.parts()
         ready = sum(worker.requirements is not None for worker in available)
-        self._send(HostStatus(len(available), ready, snapshots))
+        ended = None if self._slots.active() else self._generation
+        stopped = self._slots.stopped()
+        self._send(HostStatus(len(available), ready, snapshots, stopped, ended, self._leaving))
 
     # Orders of the controller ---------------------------------------------------------------
 
@@ -333,7 +330,6 @@ class Agent:
         folder = order.run.folder if order.run else None
         command = generation_command(self._options.command, folder, order.has_config, order.mesh)
         missing = self._slots.start(order.generation, list(order.ranks), command, environment)
-        self._send(Started({str(worker.rank): worker.pid for worker in self._slots.active()}))
         for rank in missing:  # its standby worker has just ended
             self._send(WorkerEnded(rank, order.generation, -signal.SIGKILL))
 
@@ -357,7 +353,7 @@ class Agent:
         if worker.rank is not None and worker.generation is not None:
             if state.snapshot is not None:
                 self._snapshots.copy_new(worker.generation, state.snapshot, worker.rank)
-            self._send(WorkerReport(worker.rank, worker.generation, state))
+            self._send(WorkerReport(worker.rank, worker.generation, worker.pid, state))
         elif state.failed is not None:
             self._send(StartFailed(state.failed, state.status or 1))
 
@@ -366,13 +362,8 @@ class Agent:
         if problem is not None:
             self._send(StartFailed(problem))
         if worker.rank is not None:
-            self._send(final_report(worker, self._slots.stopped()))
-            self._report_if_all_ended()
-
-    def _report_if_all_ended(self) -> None:
-        if not self._slots.active():
+            self._send(final_report(worker))
             self._send_heartbeat()
-            self._send(AllEnded(self._generation))
 
     # Signals --------------------------------------------------------------------------------
 
@@ -389,12 +380,8 @@ class Agent:
             self._exit_status = 1
             return
         self._slots.close()
-        self._report_leaving()
-
-    def _report_leaving(self) -> None:
-        number = self._signals[-1]
-        name = signal.Signals(number if number == signal.SIGINT else signal.SIGTERM).name
-        self._send(Leaving(name))
+        self._leaving = "SIGINT" if number == signal.SIGINT else "SIGTERM"
+        self._send_heartbeat()
 
     def _log(self, text: str) -> None:
         print(text, file=sys.stderr, flush=True)

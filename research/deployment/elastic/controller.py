@@ -17,16 +17,12 @@ from research.deployment.elastic.channel import Channel, Credentials, Listener
 from research.deployment.elastic.hosts import Host, Hosts, reported_snapshots
 from research.deployment.elastic.lifecycle import Lifecycle
 from research.deployment.elastic.messages import (
-    AllEnded,
     Connection,
     Exit,
     Fetched,
     Hello,
     HostStatus,
-    Leaving,
     Requirements,
-    StacksWritten,
-    Started,
     StartFailed,
     ToController,
     WorkerEnded,
@@ -137,29 +133,23 @@ class Controller:
                 host.free, host.ready = event.free, event.ready
                 if event.snapshots is not None:
                     host.snapshots = reported_snapshots(event.snapshots, self._run.identity)
-            case Leaving():
-                host.leaving, host.free = event.reason, 0
-                lifecycle.stop_generation(event.reason)
+                host.stopped, host.leaving = event.stopped, event.leaving
+                host.all_ended = host.all_ended or event.ended == lifecycle.number
+                if event.leaving:
+                    lifecycle.stop_generation(event.leaving)
             case Fetched():
                 self._on_fetched(host, event)
             case WorkerReady():
                 self._on_worker_ready(host, event.requirements)
-            case Started():
-                lifecycle.history.generations[-1].pids |= event.pids
             case WorkerReport():
                 self._on_report(event)
             case StartFailed():
                 on_host = f" (host {host.name})" if self._multi_host else ""
                 self._refuse(host, event.status, f"{event.reason}{on_host}")
-            case StacksWritten():
-                if current is not None:
-                    current.add_stopped(event.stopped)
             case WorkerEnded():
                 is_current = current is not None and event.generation == current.number
                 if current is not None and is_current and not event.killed_by_us:
                     current.add_ended(host.name, event)
-            case AllEnded():
-                host.all_ended = host.all_ended or event.generation == lifecycle.number
 
     def _on_fetched(self, host: Host, event: Fetched) -> None:
         lifecycle = self._lifecycle
@@ -209,6 +199,7 @@ class Controller:
         is_over = self._lifecycle.state == "gathering"
         if current is None or event.generation != current.number or is_over:
             return
+        history.generations[-1].pids[str(event.rank)] = event.pid
         state = event.state
         if self._run.update(state):
             history.write(self._run.folder)

@@ -9,7 +9,7 @@ import contextlib
 import json
 import signal
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -111,7 +111,6 @@ class Generation:
 
     def add_ended(self, host: str, worker: WorkerEnded) -> None:
         """Records that a worker on `host` has ended."""
-        self.add_stopped(worker.stopped)
         is_saved = worker.state.phase in ("finished", "stopped")
         if worker.status in (0, *STOP_STATUSES) and is_saved:
             self.outcomes[worker.rank] = worker.state
@@ -121,10 +120,6 @@ class Generation:
                     host, worker.rank, worker.pid, worker.status, worker.state, worker.last_lines
                 )
             )
-
-    def add_stopped(self, ranks: Iterable[int]) -> None:
-        """Records workers that a signal has stopped, so that they cannot write their stacks."""
-        self.watchdog.stopped += ranks
 
     def end_reason(
         self,

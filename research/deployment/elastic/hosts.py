@@ -90,6 +90,8 @@ class Host:
     """Snapshot files in its memory."""
     ranks: list[int] = field(default_factory=list)
     """Ranks of its workers in the current generation."""
+    stopped: tuple[int, ...] = ()
+    """Those of them that a signal has stopped."""
     leaving: str | None = None
     """Signal that asked the host to leave."""
     all_ended: bool = True

@@ -217,10 +217,6 @@ class Lifecycle:
         if current.done:
             self._finish_generation()
             return
-        for host in self._hosts:
-            if host.leaving:  # the request came while the generation was starting
-                self.stop_generation(host.leaving)
-                return
         reason = self._reason_to_kill(current, now)
         if reason is not None:
             self._kill_generation(reason)
@@ -229,6 +225,7 @@ class Lifecycle:
 
     def _reason_to_kill(self, current: Generation, now: float) -> EndReason | None:
         """Returns why the workers cannot continue, or None."""
+        current.watchdog.stopped = [rank for host in self._hosts for rank in host.stopped]
         return current.end_reason(
             now,
             self._coordination.is_alive(),

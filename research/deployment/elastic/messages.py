@@ -137,6 +137,12 @@ class HostStatus:
     ready: NonNegativeInt
     snapshots: tuple[SnapshotPart, ...] | None
     """Snapshot files in its memory (None: its workers train)."""
+    stopped: tuple[int, ...] = ()
+    """Ranks that a signal such as SIGSTOP has stopped."""
+    ended: NonNegativeInt | None = None
+    """Its last generation, once all its workers have ended."""
+    leaving: str | None = None
+    """Signal that has asked the host to leave."""
 
 
 @dataclass(frozen=True)
@@ -147,19 +153,12 @@ class WorkerReady:
 
 
 @dataclass(frozen=True)
-class Started:
-    """The workers of a generation have started."""
-
-    pids: dict[str, int]
-    """Process numbers by rank."""
-
-
-@dataclass(frozen=True)
 class WorkerReport:
     """A change of a worker's state."""
 
     rank: NonNegativeInt
     generation: NonNegativeInt
+    pid: int
     state: WorkerState
 
 
@@ -183,15 +182,6 @@ class WorkerEnded:
     pid: int = 0
     state: WorkerState = field(default_factory=WorkerState)
     last_lines: tuple[str, ...] = ()
-    stopped: tuple[int, ...] = ()
-    """Ranks that a signal has stopped, on the same host."""
-
-
-@dataclass(frozen=True)
-class AllEnded:
-    """All workers of a host have ended."""
-
-    generation: NonNegativeInt
 
 
 @dataclass(frozen=True)
@@ -200,20 +190,6 @@ class Fetched:
 
     ticket: int
     success: bool
-
-
-@dataclass(frozen=True)
-class StacksWritten:
-    """The workers of a host write their stacks, except for those that a signal has stopped."""
-
-    stopped: tuple[int, ...]
-
-
-@dataclass(frozen=True)
-class Leaving:
-    """A host must leave, because of a signal."""
-
-    reason: str
 
 
 # From the controller to an agent --------------------------------------------------------------
@@ -303,19 +279,7 @@ class WriteStacks:
     """Ask the workers to write their stacks."""
 
 
-ToController = (
-    Hello
-    | HostStatus
-    | WorkerReady
-    | Started
-    | WorkerReport
-    | StartFailed
-    | WorkerEnded
-    | AllEnded
-    | Fetched
-    | StacksWritten
-    | Leaving
-)
+ToController = Hello | HostStatus | WorkerReady | WorkerReport | StartFailed | WorkerEnded | Fetched
 ToAgent = Heartbeat | Log | Exit | Fetch | Start | Stop | Kill | Pause | WriteStacks
 ControlMessage = ToController | ToAgent
 

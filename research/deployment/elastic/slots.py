@@ -190,18 +190,15 @@ class Slots:
                 )
                 slot.pauses += 1
 
-    def stopped(self) -> list[int]:
+    def stopped(self) -> tuple[int, ...]:
         """Returns the ranks whose processes a signal has stopped."""
-        return [w.rank for w in self.active() if w.is_stopped() and w.rank is not None]
+        return tuple(w.rank for w in self.active() if w.is_stopped() and w.rank is not None)
 
-    def write_stacks(self) -> list[int]:
-        """Asks the workers to write their stacks and to report their collectives. Returns the ranks
-        that cannot, because a signal has stopped them."""
-        stopped = self.stopped()
+    def write_stacks(self) -> None:
+        """Asks the workers to write their stacks and to report their collectives."""
         for worker in self.active():
-            if worker.rank not in stopped:
+            if not worker.is_stopped():
                 worker.write_stacks()
-        return stopped
 
     def set_ready(self, worker: Worker, requirements: Requirements) -> None:
         """Records that a standby worker is ready, and what its config requires."""
@@ -237,7 +234,7 @@ class Slots:
                 worker.process.wait(10)
 
 
-def final_report(worker: Worker, stopped: list[int]) -> WorkerEnded:
+def final_report(worker: Worker) -> WorkerEnded:
     """Returns what the controller needs to know about a worker that has ended."""
     assert worker.rank is not None and worker.generation is not None and worker.status is not None
     failed = worker.status != 0 and not worker.killed_by_us
@@ -249,5 +246,4 @@ def final_report(worker: Worker, stopped: list[int]) -> WorkerEnded:
         worker.pid,
         worker.state,
         tuple(worker.last_lines()) if failed else (),
-        tuple(stopped),
     )
