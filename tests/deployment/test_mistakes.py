@@ -128,7 +128,7 @@ def hello(name: str, **versions: str) -> Hello:
 
 
 def test_hosts_that_differ_are_rejected_with_a_reason() -> None:
-    hosts = Hosts(multi_host=True)
+    hosts = Hosts()
     first: Any = Connection("10.0.0.1")
     assert hosts.add(first, hello("a")) is None
     other: Any = Connection("10.0.0.2")
@@ -149,7 +149,7 @@ def test_standby_workers_report_a_missing_config(research: Any, tmp_path: Path) 
 
 
 def test_a_name_is_refused_only_if_its_host_is_still_alive():
-    hosts = Hosts(multi_host=True)
+    hosts = Hosts()
     hosts.add(Connection("10.0.0.1"), hello("a"))
     assert not hosts.may_be_replaced("b", 2)
     assert hosts.may_be_replaced("a", 2) and hosts.may_be_replaced("a", 2)

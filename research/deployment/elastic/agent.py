@@ -48,7 +48,7 @@ from research.deployment.elastic.messages import (
 )
 from research.deployment.elastic.options import Options
 from research.deployment.elastic.run import FinishWatch, generation_command, generation_environment
-from research.deployment.elastic.slots import Slots, Worker, final_report
+from research.deployment.elastic.slots import Slots, Worker
 from research.errors import INTERRUPTED, Preempted, UserError
 from research.hosts.launcher.watchdog import heartbeat_seconds
 from research.hosts.system.network import listening_address
@@ -331,7 +331,7 @@ class Agent:
         command = generation_command(self._options.command, folder, order.has_config, order.mesh)
         missing = self._slots.start(order.generation, list(order.ranks), command, environment)
         for rank in missing:  # its standby worker has just ended
-            self._send(WorkerEnded(rank, order.generation, -signal.SIGKILL))
+            self._send(WorkerEnded(rank, order.generation, -signal.SIGKILL, self._options.host))
 
     # Events of workers ----------------------------------------------------------------------
 
@@ -362,7 +362,8 @@ class Agent:
         if problem is not None:
             self._send(StartFailed(problem))
         if worker.rank is not None:
-            self._send(final_report(worker))
+            if not worker.killed_by_us:
+                self._send(worker.final_report(self._options.host))
             self._send_heartbeat()
 
     # Signals --------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from typing import Any
 
 from research.deployment.elastic.agent import ANSWER_SECONDS, BEAT_SECONDS, lease_seconds
 from research.deployment.elastic.channel import Channel, Credentials, Listener
-from research.deployment.elastic.hosts import Host, Hosts, reported_snapshots
+from research.deployment.elastic.hosts import Host, Hosts
 from research.deployment.elastic.lifecycle import Lifecycle
 from research.deployment.elastic.messages import (
     Connection,
@@ -45,7 +45,7 @@ class Controller:
         """Raises OSError if it cannot listen at this address."""
         self._multi_host = options.rendezvous is not None
         self._messages: SimpleQueue[tuple[Connection, Any]] = SimpleQueue()
-        self._hosts = Hosts(self._multi_host)
+        self._hosts = Hosts()
         self._run = Run(options)
         self._listener = Listener((address, port), credentials, self._connect)
         self._lifecycle = Lifecycle(options, address, self._hosts, self._run)
@@ -132,7 +132,7 @@ class Controller:
             case HostStatus():
                 host.free, host.ready = event.free, event.ready
                 if event.snapshots is not None:
-                    host.snapshots = reported_snapshots(event.snapshots, self._run.identity)
+                    host.snapshots = list(event.snapshots)
                 host.stopped, host.leaving = event.stopped, event.leaving
                 host.all_ended = host.all_ended or event.ended == lifecycle.number
                 if event.leaving:
@@ -147,9 +147,8 @@ class Controller:
                 on_host = f" (host {host.name})" if self._multi_host else ""
                 self._refuse(host, event.status, f"{event.reason}{on_host}")
             case WorkerEnded():
-                is_current = current is not None and event.generation == current.number
-                if current is not None and is_current and not event.killed_by_us:
-                    current.add_ended(host.name, event)
+                if current is not None and event.generation == current.number:
+                    current.add_ended(event)
 
     def _on_fetched(self, host: Host, event: Fetched) -> None:
         lifecycle = self._lifecycle

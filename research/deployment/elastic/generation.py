@@ -28,22 +28,7 @@ from research.run_folder.storage.json_files import read_lines
 from research.run_folder.storage.remote_runs import GENERATIONS, working_folder
 
 
-@dataclass
-class Failure:
-    """A worker that ended too early."""
-
-    host: str
-    rank: int
-    pid: int
-    status: int
-    """Exit status; negative signal number if a signal ended it."""
-    state: WorkerState
-    last_lines: tuple[str, ...]
-    """The end of its output."""
-    ended_at: float = field(default_factory=time.monotonic)
-
-
-def find_root_cause(failures: list[Failure], multi_host: bool) -> tuple[Failure, str, bool]:
+def find_root_cause(failures: list[WorkerEnded], multi_host: bool) -> tuple[WorkerEnded, str, bool]:
     """Returns the failure that caused the others, a sentence about it, and whether it is final,
     because the run would fail again in the same way. `failures` are in order of time.
 
@@ -102,24 +87,22 @@ class Generation:
         self.killed = False
         """Whether the workers are being killed, so that their exit statuses mean nothing."""
         self._multi_host = multi_host
-        self._failures: list[Failure] = []
+        self._failures: list[WorkerEnded] = []
+        self._failed_at = float("inf")  # time of the first one
 
     @property
     def done(self) -> bool:
         """Whether all workers have finished, or have saved at the same step."""
         return len(self.outcomes) == self.layout.processes
 
-    def add_ended(self, host: str, worker: WorkerEnded) -> None:
-        """Records that a worker on `host` has ended."""
+    def add_ended(self, worker: WorkerEnded) -> None:
+        """Records that a worker has ended."""
         is_saved = worker.state.phase in ("finished", "stopped")
         if worker.status in (0, *STOP_STATUSES) and is_saved:
             self.outcomes[worker.rank] = worker.state
         elif not self.killed:
-            self._failures.append(
-                Failure(
-                    host, worker.rank, worker.pid, worker.status, worker.state, worker.last_lines
-                )
-            )
+            self._failures.append(worker)
+            self._failed_at = min(self._failed_at, time.monotonic())
 
     def end_reason(
         self,
@@ -137,7 +120,7 @@ class Generation:
             return EndReason("the coordination service died")
         if self._failures:
             settle = SETTLE_SECONDS_MULTI_HOST if self._multi_host else SETTLE_SECONDS
-            if now - self._failures[0].ended_at < settle:
+            if now - self._failed_at < settle:
                 return None
             if is_host_silent and self._may_be_consequence():
                 return None

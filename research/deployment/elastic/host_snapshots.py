@@ -23,7 +23,6 @@ from research.deployment.elastic.messages import (
     Address,
     RemoteFile,
     RunLocation,
-    SnapshotPart,
     decode,
     encode,
 )
@@ -31,7 +30,7 @@ from research.deployment.elastic.options import Options
 from research.errors import UserError
 from research.hosts.launcher.launch import resumed_folder
 from research.run_folder.storage.memory import snapshot_files
-from research.run_folder.storage.memory.snapshot_files import claim
+from research.run_folder.storage.memory.snapshot_files import SnapshotPart, claim
 from research.run_folder.storage.remote_runs import working_folder
 
 CHUNK_BYTES = 2**20

@@ -5,7 +5,6 @@ The fingerprint of a launch must be equal on all hosts: code, versions and comma
 
 import hashlib
 import time
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -20,14 +19,13 @@ from research.deployment.elastic.messages import (
     Log,
     RemoteFile,
     RunLocation,
-    SnapshotPart,
     ToAgent,
 )
 from research.hosts.group.consistency import versions
 from research.hosts.launcher.watchdog import heartbeat_seconds
 from research.hosts.system.network import is_loopback
 from research.run_folder.storage.memory.snapshot_files import (
-    SnapshotFile,
+    SnapshotPart,
     complete_snapshots,
     file_name,
 )
@@ -86,7 +84,7 @@ class Host:
     """Number of slots for workers of the next generation."""
     ready: int = 0
     """Number of free slots whose standby worker is ready."""
-    snapshots: list[SnapshotFile] = field(default_factory=list)
+    snapshots: list[SnapshotPart] = field(default_factory=list)
     """Snapshot files in its memory."""
     ranks: list[int] = field(default_factory=list)
     """Ranks of its workers in the current generation."""
@@ -107,8 +105,7 @@ class Host:
 class Hosts:
     """All hosts, in the order in which they joined."""
 
-    def __init__(self, multi_host: bool):
-        self._multi_host = multi_host
+    def __init__(self) -> None:
         self._by_connection: dict[Connection, Host] = {}
         self._logged: set[str] = set()
 
@@ -217,23 +214,8 @@ class Hosts:
                     for file in other.snapshots:
                         if file.version == version and file.part not in parts:
                             parts.add(file.part)
-                            missing.append(RemoteFile(self._copy_address(other), file.path.name))
+                            name = file_name(file.generation, file.step, file.rank)
+                            missing.append(RemoteFile(self._copy_address(other), name))
                 host.connection.send(Fetch(tuple(missing), ticket))
             return version[0]
         return None
-
-
-def reported_snapshots(files: Iterable[SnapshotPart], identity: str) -> list[SnapshotFile]:
-    """Returns the snapshot files that an agent has reported. `identity` is that of the run."""
-    return [
-        SnapshotFile(
-            file.generation,
-            file.step,
-            file.rank,
-            file.part,
-            file.parts,
-            identity,
-            Path(file_name(file.generation, file.step, file.rank)),
-        )
-        for file in files
-    ]

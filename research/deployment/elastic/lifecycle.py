@@ -203,8 +203,7 @@ class Lifecycle:
                     -1 if self.snapshot is None or not fetched else self.snapshot,
                     self._run.location,
                     self._run.has_config,
-                    self._multi_host,
-                    self._hosts.address(host),
+                    self._hosts.address(host) if self._multi_host else "",
                 )
             )
         self._set_state("running")

@@ -15,6 +15,7 @@ from typing import Any
 from research.base.configuration import NonNegativeInt, PositiveInt, check, from_json, to_json
 from research.deployment.elastic.channel import Channel
 from research.errors import UserError
+from research.run_folder.storage.memory.snapshot_files import SnapshotPart
 
 # Parts of messages ----------------------------------------------------------------------------
 
@@ -34,17 +35,6 @@ class Address:
 
     host: str
     port: PositiveInt
-
-
-@dataclass(frozen=True)
-class SnapshotPart:
-    """A snapshot file in the memory of a host (see `run_folder.storage.memory.snapshot_files`)."""
-
-    generation: NonNegativeInt
-    step: NonNegativeInt
-    rank: NonNegativeInt
-    part: str
-    parts: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -89,7 +79,6 @@ class WorkerState:
     """Step at which it has finished or stopped."""
     reason: str | None = None
     """Why it has stopped."""
-    devices: int | None = None
     identity: str | None = None
     folder: str | None = None
     address: str | None = None
@@ -172,13 +161,13 @@ class StartFailed:
 
 @dataclass(frozen=True)
 class WorkerEnded:
-    """A worker has ended."""
+    """A worker has ended, and its agent has not killed it."""
 
     rank: NonNegativeInt
     generation: NonNegativeInt
     status: int
     """Exit status; negative signal number if a signal ended it."""
-    killed_by_us: bool = False
+    host: str = ""
     pid: int = 0
     state: WorkerState = field(default_factory=WorkerState)
     last_lines: tuple[str, ...] = ()
@@ -250,9 +239,8 @@ class Start:
     run: RunLocation | None
     has_config: bool
     """Whether the run folder has a config, so that the run can be resumed."""
-    multi_host: bool
     address: str = ""
-    """Address at which the other hosts reach this one."""
+    """Address at which the other hosts reach this one; empty if there are none."""
 
 
 @dataclass(frozen=True)

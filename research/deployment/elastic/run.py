@@ -75,10 +75,6 @@ class Run:
         return self.location.folder if self.location else None
 
     @property
-    def identity(self) -> str:
-        return self.location.identity if self.location else ""
-
-    @property
     def snapshot_every(self) -> int | None:
         """Number of steps between snapshots; 0 without snapshots, and None if they are timed."""
         return self._requirements.snapshot_every if self._requirements else 0
@@ -190,7 +186,7 @@ def generation_environment(order: Start, host: str) -> dict[str, str]:
         BEGUN_VARIABLE: "1" if order.has_config else "",
         # Without this, gRPC would connect through an HTTP proxy if there is one.
         "no_grpc_proxy": order.coordinator.rpartition(":")[0],
-    } | ({"RESEARCH_ADDRESS": order.address} if order.multi_host else {})
+    } | ({"RESEARCH_ADDRESS": order.address} if order.address else {})
 
 
 STORE_SECONDS = 30.0

@@ -64,6 +64,14 @@ class Worker(Child):
         """Returns the last lines of its output."""
         return self.tail()[-LINES_REPORTED:]
 
+    def final_report(self, host: str) -> WorkerEnded:
+        """Returns what the controller needs to know after the worker has ended."""
+        assert self.rank is not None and self.generation is not None and self.status is not None
+        lines = tuple(self.last_lines()) if self.status else ()
+        return WorkerEnded(
+            self.rank, self.generation, self.status, host, self.pid, self.state, lines
+        )
+
 
 MAX_FAILURES = 5
 """Number of standby workers of a slot that may fail in a row."""
@@ -232,18 +240,3 @@ class Slots:
         for worker in workers:
             with contextlib.suppress(Exception):
                 worker.process.wait(10)
-
-
-def final_report(worker: Worker) -> WorkerEnded:
-    """Returns what the controller needs to know about a worker that has ended."""
-    assert worker.rank is not None and worker.generation is not None and worker.status is not None
-    failed = worker.status != 0 and not worker.killed_by_us
-    return WorkerEnded(
-        worker.rank,
-        worker.generation,
-        worker.status,
-        worker.killed_by_us,
-        worker.pid,
-        worker.state,
-        tuple(worker.last_lines()) if failed else (),
-    )

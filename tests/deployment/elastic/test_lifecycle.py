@@ -7,7 +7,7 @@ import pytest
 
 from research.deployment.elastic import lifecycle as module
 from research.deployment.elastic.generation import Generation
-from research.deployment.elastic.hosts import Hosts, reported_snapshots
+from research.deployment.elastic.hosts import Hosts
 from research.deployment.elastic.layout import Layout
 from research.deployment.elastic.lifecycle import SAVE_SECONDS, Lifecycle
 from research.deployment.elastic.messages import (
@@ -15,7 +15,6 @@ from research.deployment.elastic.messages import (
     Kill,
     Log,
     Requirements,
-    SnapshotPart,
     Stop,
     WorkerEnded,
     WriteStacks,
@@ -23,6 +22,7 @@ from research.deployment.elastic.messages import (
 from research.deployment.elastic.options import Options
 from research.deployment.elastic.run import Run
 from research.parallel.spmd.mesh import AXES
+from research.run_folder.storage.memory.snapshot_files import SnapshotPart
 
 
 class Service:
@@ -58,7 +58,7 @@ def ending(monkeypatch: pytest.MonkeyPatch) -> tuple[Lifecycle, Connection, floa
     """A generation of two workers that train and were just asked to save. Also returns the time."""
     monkeypatch.setattr(module, "CoordinationService", Service)
     options = Options(["train", "config.py"], 2, 1, 2, hang_seconds=5.0)
-    hosts, connection = Hosts(multi_host=False), Connection()
+    hosts, connection = Hosts(), Connection()
     hosts.add(connection, Hello("a", 2, {}, 1, None))  # type: ignore[arg-type]
     lifecycle = Lifecycle(options, "127.0.0.1", hosts, Run(options))
     lifecycle.generation = Generation(1, Layout(2, {"data": 2}), options.hang_seconds, False)
@@ -90,7 +90,7 @@ def test_a_hang_is_noticed_after_the_time_of_a_step(
 def test_a_dead_worker_is_noticed_at_once(ending: tuple[Lifecycle, Connection, float]) -> None:
     lifecycle, connection, now = ending
     assert lifecycle.generation is not None
-    lifecycle.generation.add_ended("a", WorkerEnded(1, 1, -9))
+    lifecycle.generation.add_ended(WorkerEnded(1, 1, -9))
     lifecycle.tick(now + 2)
     assert connection.count(Kill) == 1
 
@@ -111,7 +111,7 @@ def test_a_host_that_is_lost_before_the_start_does_not_hold_the_others(monkeypat
     """No worker has begun, so no agent will report the end of this generation."""
     monkeypatch.setattr(module, "CoordinationService", Service)
     options = Options(["python", "train.py"], 1, 1, 2, "127.0.0.1:1")
-    hosts, run = Hosts(multi_host=True), Run(options)
+    hosts, run = Hosts(), Run(options)
     run.set_requirements(Requirements({}, None, 1))
     for name in "ab":
         hosts.add(Connection(), Hello(name, 1, {}, 1, None))
@@ -126,11 +126,11 @@ def test_a_host_that_is_lost_before_the_start_does_not_hold_the_others(monkeypat
 
 
 def test_a_generation_continues_from_a_step_that_process_0_has_logged():
-    hosts = Hosts(multi_host=True)
+    hosts = Hosts()
     hosts.add(Connection(), Hello("b", 1, {}, 1, None))
     [host] = hosts
     files = [SnapshotPart(1, step, rank, "p", ("p",)) for step, rank in [(6, 1), (4, 1), (4, 0)]]
-    host.snapshots = reported_snapshots(files, "run")
+    host.snapshots = files
     assert hosts.request_newest_snapshot(2) == 4
     host.snapshots.pop()  # no copy of process 0 has arrived
     assert hosts.request_newest_snapshot(2) == 6

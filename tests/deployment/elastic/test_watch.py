@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from research.deployment.elastic.agent import lease_seconds
-from research.deployment.elastic.generation import Failure, History, find_root_cause
+from research.deployment.elastic.generation import History, find_root_cause
 from research.deployment.elastic.hosts import difference, fingerprint
-from research.deployment.elastic.messages import WorkerState
+from research.deployment.elastic.messages import WorkerEnded, WorkerState
 from research.errors import UserError
 from research.hosts.launcher.watchdog import SLOW_PHASE_SECONDS, Watchdog, heartbeat_seconds
 
@@ -104,10 +104,9 @@ def test_the_heartbeat_is_that_of_jax_unless_all_hosts_set_another(monkeypatch) 
             heartbeat_seconds()
 
 
-def failure(rank: int, status: int, **state: Any) -> Failure:
-    return Failure(
-        "b", rank, 100 + rank, status, WorkerState(**state), ("ValueError: broken pipe",)
-    )
+def failure(rank: int, status: int, **state: Any) -> WorkerEnded:
+    lines = ("ValueError: broken pipe",)
+    return WorkerEnded(rank, 1, status, "b", 100 + rank, WorkerState(**state), lines)
 
 
 def test_a_kill_from_outside_is_the_root_cause() -> None:

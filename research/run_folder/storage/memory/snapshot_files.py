@@ -27,10 +27,12 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from research.base.configuration import NonNegativeInt
 from research.base.file_status import is_dir, is_file
 from research.base.formats import Json
 from research.base.private_folders import check_private, make_private
@@ -46,16 +48,28 @@ KEPT_STEPS = 5
 """Maximum number of steps of which a host keeps files."""
 
 
-class SnapshotFile(NamedTuple):
-    """A complete file, which holds one part of a snapshot."""
+@dataclass(frozen=True)
+class SnapshotPart:
+    """One part of a snapshot, as hosts report it to each other."""
 
-    generation: int
-    step: int
-    rank: int
+    generation: NonNegativeInt
+    step: NonNegativeInt
+    rank: NonNegativeInt
     part: str
     """Identifier of the arrays in the file: files with the same `part` hold the same arrays."""
     parts: tuple[str, ...]
     """Identifiers of all parts of the state."""
+
+    @property
+    def version(self) -> tuple[int, int]:
+        """(step, generation): greater for newer snapshots."""
+        return self.step, self.generation
+
+
+@dataclass(frozen=True)
+class SnapshotFile(SnapshotPart):
+    """A complete file, which holds one part of a snapshot."""
+
     identity: str
     """Identifier of the run."""
     path: Path
@@ -65,11 +79,6 @@ class SnapshotFile(NamedTuple):
     def why_excluded(self, line: Line) -> str:
         """Returns a reason if this file is not on the `line` of its run."""
         return line.why_excluded(self.step, self.segments)
-
-    @property
-    def version(self) -> tuple[int, int]:
-        """(step, generation): greater for newer snapshots."""
-        return self.step, self.generation
 
 
 def memory_folder() -> Path:
@@ -139,7 +148,7 @@ def list_files(folder: Path) -> list[SnapshotFile]:
     return found
 
 
-def complete_snapshots(files: Iterable[SnapshotFile]) -> list[tuple[int, int]]:
+def complete_snapshots(files: Iterable[SnapshotPart]) -> list[tuple[int, int]]:
     """Returns (step, generation) of the snapshots whose parts are all in `files`, newest first."""
     present: dict[tuple[int, int], set[str]] = {}
     needed: dict[tuple[int, int], set[str]] = {}
