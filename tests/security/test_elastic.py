@@ -15,7 +15,7 @@ import hypothesis.strategies as st
 import pytest
 
 from research.deployment.elastic import host_snapshots, messages
-from research.deployment.elastic.channel import Credentials
+from research.deployment.elastic.channel import Credentials, Listener
 from research.deployment.elastic.controller import Controller
 from research.deployment.elastic.messages import Address, Hello, HostStatus, ToAgent, ToController
 from research.deployment.elastic.options import Options
@@ -135,18 +135,16 @@ def test_several_hosts_need_a_secret() -> None:
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Iterator[host_snapshots.CopyServer]:
+def server(tmp_path: Path) -> Iterator[Listener]:
     folder = tmp_path / "memory"
     folder.mkdir()
     (folder / NAME).write_bytes(b"state")
-    made = host_snapshots.CopyServer("127.0.0.1", OURS, lambda: folder)
+    made = host_snapshots.serve_copies("127.0.0.1", OURS, lambda: folder)
     yield made
     made.close()
 
 
-def test_a_stranger_neither_reads_nor_replaces_a_snapshot(
-    server: host_snapshots.CopyServer, tmp_path: Path
-) -> None:
+def test_a_stranger_neither_reads_nor_replaces_a_snapshot(server: Listener, tmp_path: Path) -> None:
     address = Address("127.0.0.1", server.port)
     other = tmp_path / NAME
     other.write_bytes(b"other")
@@ -159,9 +157,7 @@ def test_a_stranger_neither_reads_nor_replaces_a_snapshot(
 
 
 @pytest.mark.parametrize("name", ["../secret", "/etc/passwd", "g1-s2-r0.snapshot/..", "", ".x"])
-def test_only_snapshots_are_sent(
-    server: host_snapshots.CopyServer, tmp_path: Path, name: str
-) -> None:
+def test_only_snapshots_are_sent(server: Listener, tmp_path: Path, name: str) -> None:
     (tmp_path / "secret").write_text("secret")
     with OURS.connect(("127.0.0.1", server.port)) as channel:
         channel.send(messages.encode(host_snapshots.Get(name)))
@@ -169,7 +165,7 @@ def test_only_snapshots_are_sent(
             channel.read(8, 10)
 
 
-def test_a_file_larger_than_the_memory_is_refused(server: host_snapshots.CopyServer) -> None:
+def test_a_file_larger_than_the_memory_is_refused(server: Listener) -> None:
     with OURS.connect(("127.0.0.1", server.port)) as channel:
         channel.send(messages.encode(host_snapshots.Put("g1-s2-r0.snapshot", 2**60)))
         with pytest.raises(OSError):

@@ -3,9 +3,10 @@
 import contextlib
 import socket
 import subprocess
-import threading
 import time
+from concurrent.futures import Future
 
+from research.base.threads import in_background
 from research.errors import RunError
 from research.hosts.launcher.program import module_command
 from research.hosts.launcher.signals import blocked_signals
@@ -25,11 +26,9 @@ class CoordinationService:
     """
 
     def __init__(self) -> None:
-        self._current: _Service | None = None
-        self._next = _Service()
-        self._host: str | None = None
-        self._processes = 0
-        self._attempts = 0
+        self._current: subprocess.Popen[str] | None = None
+        self._next = _prepare()
+        self._resources = contextlib.ExitStack()  # of the current one
 
     def start(self, host: str | None, processes: int) -> None:
         """Starts the service of a generation with this number of processes.
@@ -45,95 +44,63 @@ class CoordinationService:
 
         Raises RunError after several failed attempts.
         """
-        assert self._current is not None
-        if self._current.is_serving:
-            return self._current.address
-        if self._current.has_failed():
+        if self._answer.done() and self._answer.result().strip() == "serving":
+            return self._address
+        if time.monotonic() > self._deadline or not self.is_alive():
             if self._attempts == MAX_ATTEMPTS:
-                raise RunError(
-                    f"the coordination service could not start at {self._current.address}"
-                )
+                raise RunError(f"the coordination service could not start at {self._address}")
             self._start_next()
         return None
 
     def is_alive(self) -> bool:
         """Returns whether the service of the current generation is running."""
-        return self._current is not None and self._current.is_alive()
+        return self._current is not None and self._current.poll() is None
 
     def end(self) -> None:
         """Ends the current service, after its workers have ended."""
-        if self._current is not None:
-            self._current.end()
-            self._current = None
+        self._resources.close()
 
     def close(self) -> None:
         """Ends the current service and the prepared one."""
         self.end()
-        self._next.end()
+        _end(self._next)
 
     def _start_next(self) -> None:
         """Takes the prepared service, which may have died, and prepares another one."""
         self.end()
         self._attempts += 1
-        self._current, self._next = self._next, _Service()
-        self._current.serve(self._host, self._processes)
-
-
-class _Service:
-    """A service process, which waits until it gets an address."""
-
-    def __init__(self) -> None:
-        self.address = ""
-        self.is_serving = False
-        self._start_time = 0.0
-        self._socket: PrivateSocket | None = None
-        with blocked_signals():
-            self._process = subprocess.Popen(
-                module_command("research.deployment.elastic.service"),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL,
-                text=True,
-                start_new_session=True,
-            )
-
-    def serve(self, host: str | None, processes: int) -> None:
-        """Tells the process to serve at a free port of `host`, or on a Unix socket."""
-        if host is None:
-            self._socket = PrivateSocket()
-            self.address = self._socket.address
+        self._deadline = time.monotonic() + MAX_START_SECONDS
+        if self._host is None:
+            private = self._resources.enter_context(contextlib.closing(PrivateSocket()))
+            self._address = private.address
         else:
-            self.address = _free_address(host)
-        self._start_time = time.monotonic()
-        assert self._process.stdin is not None
+            self._address = _free_address(self._host)
+        process = self._current = self._next
+        self._next = _prepare()
+        self._resources.callback(_end, process)
+        assert process.stdin is not None and process.stdout is not None
         with contextlib.suppress(OSError):  # the process has died
-            self._process.stdin.write(f"{self.address} {processes} {heartbeat_seconds()}\n")
-            self._process.stdin.flush()
-        threading.Thread(target=self._listen, name="service", daemon=True).start()
+            process.stdin.write(f"{self._address} {self._processes} {heartbeat_seconds()}\n")
+            process.stdin.flush()
+        self._answer: Future[str] = in_background(process.stdout.readline)
 
-    def is_alive(self) -> bool:
-        return self._process.poll() is None
 
-    def has_failed(self) -> bool:
-        """Returns whether the service has died, or takes too long to start."""
-        is_late = time.monotonic() - self._start_time > MAX_START_SECONDS
-        return not self.is_serving and (is_late or not self.is_alive())
+def _prepare() -> subprocess.Popen[str]:
+    """Starts a service process, which waits until it gets an address."""
+    with blocked_signals():
+        return subprocess.Popen(
+            module_command("research.deployment.elastic.service"),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
+            start_new_session=True,
+        )
 
-    def end(self) -> None:
-        self._process.kill()
-        self._process.wait()
-        for stream in (self._process.stdin, self._process.stdout):
-            with contextlib.suppress(OSError):
-                if stream is not None:
-                    stream.close()
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
 
-    def _listen(self) -> None:
-        assert self._process.stdout is not None
-        with contextlib.suppress(OSError, ValueError):  # `end` has closed the stream
-            self.is_serving = self._process.stdout.readline().strip() == "serving"
+def _end(process: subprocess.Popen[str]) -> None:
+    with contextlib.suppress(OSError), process:  # closes its pipes, and waits for it
+        process.kill()
 
 
 def _free_address(host: str) -> str:

@@ -53,20 +53,14 @@ class Get:
     name: str
 
 
-class CopyServer:
-    """Stores copies of another host's snapshots, and sends files on request."""
+def serve_copies(
+    address: str, credentials: Credentials, current_folder: Callable[[], Path | None]
+) -> Listener:
+    """Stores copies of another host's snapshots, and sends files on request. `current_folder()`
+    returns the folder of the snapshots, or None while the run is not known."""
 
-    def __init__(self, address: str, credentials: Credentials, folder: Callable[[], Path | None]):
-        """`folder()` returns the folder of the snapshots, or None while the run is not known."""
-        self._folder = folder
-        self._listener = Listener((address, 0), credentials, self._handle)
-        self.port = self._listener.port
-
-    def close(self) -> None:
-        self._listener.close()
-
-    def _handle(self, channel: Channel) -> None:
-        folder = self._folder()
+    def handle(channel: Channel) -> None:
+        folder = current_folder()
         with channel, contextlib.suppress(OSError, UserError):
             request = decode(Put | Get, channel.receive(MAX_REQUEST_BYTES, SEND_SECONDS))
             if folder is None or not snapshot_files.NAME.fullmatch(request.name):
@@ -78,6 +72,8 @@ class CopyServer:
                 content = _read(folder / request.name)
                 channel.write(len(content).to_bytes(8, "big"))
                 channel.write(content)
+
+    return Listener((address, 0), credentials, handle)
 
 
 def put(credentials: Credentials, address: Address, path: Path) -> bool:
@@ -142,12 +138,12 @@ class HostSnapshots:
         self._copies_to: Address | None = None
         self._sending: dict[Address, Lock] = {}
         self._claim: IO[str] | None = None
-        self._server: CopyServer | None = None
+        self._server: Listener | None = None
 
     def serve(self, address: str) -> int:
         """Sends and receives copies at an address of this host. Returns the port."""
         if self._server is None:
-            self._server = CopyServer(address, self._credentials, self._folder)
+            self._server = serve_copies(address, self._credentials, self._folder)
         return self._server.port
 
     def update(self, run: RunLocation | None, copies_to: Address | None) -> None:

@@ -15,7 +15,7 @@ from research.deployment.elastic.coordination import CoordinationService
 def test_a_service_that_dies_in_advance_is_replaced(host: str | None, begin: str) -> None:
     service = CoordinationService()
     try:
-        service._next._process.kill()
+        service._next.kill()
         service.start(host, 2)
         assert service.address() is None  # the controller must not wait
         deadline = time.monotonic() + 120
