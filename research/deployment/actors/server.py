@@ -185,15 +185,13 @@ class ParameterServer:
         policy: MergePolicy,
         epoch: int = 1,
         maximum_staleness: int | None = None,
-        bytes_per_update: int = 0,
         on_applied: Callable[[AppliedPush], None] = lambda push: None,
     ):
-        """`on_applied` is called after every push that was applied. `bytes_per_update` is only used
-        in metrics."""
+        """`on_applied` is called after every push that was applied."""
         self.model, self.queue, self.total_steps, self.epoch = model, queue, total_steps, epoch
         self.workers, self.policy = workers, policy
         self._maximum_staleness = maximum_staleness
-        self._bytes_per_update, self._on_applied = bytes_per_update, on_applied
+        self._on_applied = on_applied
         self.step = self.version = 0
         self.connected: set[int] = set()
         """Workers that have pulled, and were not lost after it."""
@@ -264,8 +262,8 @@ class ParameterServer:
     # Metrics and checkpoints ----------------------------------------------------------------------
 
     def metrics(self) -> dict[str, float]:
-        """Returns the same metrics as training in virtual time. Also counts duplicate and revoked
-        pushes, and lost workers."""
+        """Returns the same metrics as training in virtual time, without the bytes. Also counts
+        duplicate and revoked pushes, and lost workers."""
         levels = sorted(self._staleness)
         staleness = np.repeat(
             np.array(levels, np.int64), np.array([self._staleness[n] for n in levels], np.int64)
@@ -278,8 +276,6 @@ class ParameterServer:
             "pushes_duplicate": self.counts["duplicate"],
             "pushes_revoked": self.counts["revoked"],
             "workers_lost": self.counts["lost"],
-            "bytes_sent": self._bytes_per_update,
-            "bytes_sent_total": (applied + refused) * self._bytes_per_update,
             "messages_sent_total": 2 * (applied + refused),  # update and answer
             **staleness_metrics(staleness, self.workers),
         }

@@ -116,23 +116,14 @@ class _ServerLoop(ActiveRun):
         """Hands the restored state to the server."""
         functions, path = self.training.functions, self.folder.path
         assert isinstance(functions, ServerFunctions)
-        saved: dict[str, Any] = {
-            "step": self.step,
-            "version": 0,
-            "pending": 0,
-            "sequences": [0] * functions.timeline.workers,
-            "counts": {},
-            "staleness": [],
-            "queue": {"first": self.step},
-            "bytes_sent": 0,
-        }
         (path / "server").mkdir(exist_ok=True)
-        saved |= read_json(path / f"server/{self.step}.json")
+        saved = read_json(path / f"server/{self.step}.json")  # empty if no server has saved it
+        queue = saved.get("queue", {"first": self.step})
         starts = int(read_file(path / "server/starts") or 0) + 1
         write_atomically(path / "server/starts", str(starts))
         self.server = ParameterServer(
             ServerModel(functions, self.state),
-            SequentialStepQueue(self.end, functions.timeline.period, **saved["queue"]),
+            SequentialStepQueue(self.end, functions.timeline.period, **queue),
             self.end,
             functions.timeline.workers,
             functions.timeline.policy,
@@ -140,8 +131,8 @@ class _ServerLoop(ActiveRun):
             functions.timeline.maximum_staleness,
             on_applied=on_applied,
         )
-        self.server.restore(saved)
-        self.state, self.bytes_sent = None, saved["bytes_sent"]
+        self.server.restore(self.server.to_json() | {"step": self.step} | saved)
+        self.state, self.bytes_sent = None, saved.get("bytes_sent", 0)
         earlier = remove_records_after(path / "pushes.jsonl", self.step)
         self._began = time.monotonic() - (earlier[-1]["seconds"] if earlier else 0.0)
         self._pushes = JsonLines(path / "pushes.jsonl")
@@ -170,7 +161,7 @@ class _ServerLoop(ActiveRun):
         if self._is_logged(step) or self.is_due(self.config.evaluate_every):
             values |= self.server.metrics()
             values |= {"staleness": self.push.staleness, BYTES: self.bytes_sent}
-            del values["bytes_sent"]
+            values.pop("bytes_sent", None)  # a simulation's
 
     def save(self, wait: bool = False) -> None:
         saved = self.server.to_json() | {"bytes_sent": self.bytes_sent}

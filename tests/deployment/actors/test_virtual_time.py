@@ -76,9 +76,7 @@ def test_real_pushes_equal_the_simulation_bit_for_bit(
     )
     workers = [bench.worker(algorithm) for _ in range(functions.timeline.workers)]
     with jax.set_mesh(bench.mesh):
-        server = bench.server(
-            algorithm, queue, bytes_per_update=functions.simulation.bytes_per_update
-        )
+        server = bench.server(algorithm, queue)
         for worker in range(functions.timeline.workers):
             server.pull(worker, 0.0)
         for step, (worker, now, pushes) in enumerate(events):
@@ -95,6 +93,6 @@ def test_real_pushes_equal_the_simulation_bit_for_bit(
         np.testing.assert_array_equal(flat(server.model.parameters), expected[-1])
     assert np.abs(expected[-1] - expected[0]).max() > 0.02
     server_metrics = server.metrics()
-    # The server has no virtual time. The simulation counts the bytes of the last step only.
-    metrics.pop("virtual_seconds"), metrics.pop("bytes_sent")
+    # The server has no virtual time, and its process counts the real bytes.
+    metrics.pop("virtual_seconds"), metrics.pop("bytes_sent"), metrics.pop("bytes_sent_total")
     assert {name: server_metrics[name] for name in metrics} == metrics
