@@ -34,7 +34,6 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from research.aggregation.secure.errors import ForgedKeys, ForgedShares
 
 KEY_BYTES = 32
-SIGNATURE_BYTES = 64
 _NONCE = bytes(12)
 
 

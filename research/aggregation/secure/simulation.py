@@ -5,9 +5,8 @@ bytes and time. It is not part of the protocol.
 """
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 
@@ -82,42 +81,26 @@ def simulate(
     outcome.sent = {number: [0] * len(STAGES) for number in clients}
     outcome.received = {number: [0] * len(STAGES) for number in clients}
     outcome.client_seconds = dict.fromkeys(clients, 0.0)
-    inbox: dict[int, bytes | None] = dict.fromkeys(clients)
+    inbox: Mapping[int, bytes] = dict.fromkeys(clients, b"")
+    began = time.process_time()
     for stage in range(len(STAGES)):
+        if stage:
+            inbox = _advance(aggregator)
         for number, text in inbox.items():
+            outcome.received[number][stage] = len(text)
             if drops.get(number, NEVER) <= stage:
                 continue
-            answer, seconds = _timed(_answer, clients[number], text)
-            outcome.client_seconds[number] += seconds
+            client, turn_began = clients[number], time.process_time()
+            answer = encode(client.receive(decode(text)) if stage else client.begin())
+            outcome.client_seconds[number] += time.process_time() - turn_began
             outcome.sent[number][stage] = len(answer)
-            _, seconds = _timed(_receive, aggregator, answer)
-            outcome.server_seconds += seconds
-        if stage < len(STAGES) - 1:
-            inbox, seconds = _timed(_advance, aggregator)
-            outcome.server_seconds += seconds
-            for number, text in inbox.items():
-                outcome.received[number][stage + 1] = len(text or b"")
-    outcome.total, seconds = _timed(aggregator.result)
-    outcome.server_seconds += seconds
-    outcome.survivors = aggregator.survivors
+            aggregator.receive(decode(answer))
+    outcome.total, outcome.survivors = aggregator.result(), aggregator.survivors
+    outcome.server_seconds = time.process_time() - began - sum(outcome.client_seconds.values())
     return outcome
 
 
-def _answer(client: Client, text: bytes | None) -> bytes:
-    return encode(client.begin() if text is None else client.receive(decode(text)))
-
-
-def _receive(server: Server, text: bytes) -> None:
-    server.receive(decode(text))
-
-
-def _advance(server: Server) -> dict[int, bytes | None]:
+def _advance(server: Server) -> dict[int, bytes]:
     messages = server.advance()
     encoded = {id(message): encode(message) for message in messages.values()}  # each only once
     return {number: encoded[id(message)] for number, message in messages.items()}
-
-
-def _timed(function: Callable[..., Any], *arguments: Any) -> tuple[Any, float]:
-    began = time.process_time()
-    result = function(*arguments)
-    return result, time.process_time() - began
