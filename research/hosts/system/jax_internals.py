@@ -216,12 +216,6 @@ def scopes_of(equation: Any) -> str:
     return str(equation.source_info.name_stack)
 
 
-def manual_axes_of(call: "JaxprEqn") -> frozenset[str]:
-    """Returns the mesh axes that a `shard_map` takes over. JAX has renamed that parameter."""
-    options = call.params
-    return frozenset(options.get("newly_manual_axes", options.get("manual_axes", ())))
-
-
 def in_scope(equation: "JaxprEqn", name: str) -> "JaxprEqn":
     """Returns `equation` in one more `jax.named_scope`, which its derivatives inherit."""
     source = equation.source_info

@@ -14,7 +14,6 @@ from typing import Literal, NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
-from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import Body, bodies_of
@@ -207,7 +206,7 @@ def _in(call: JaxprEqn, body: Body, place: Place) -> Place:
         return place._replace(times=place.times * body.times)
     split = {axis for spec in call.params["in_specs"] for axis in axes_of_spec(spec)}
     devices = math.prod(call.params["mesh"].shape[axis] for axis in split)
-    repeated_over = place.repeated_over | (jax_internals.manual_axes_of(call) - split)
+    repeated_over = place.repeated_over | (call.params["newly_manual_axes"] - split)
     return place._replace(devices=place.devices * devices, repeated_over=repeated_over)
 
 
