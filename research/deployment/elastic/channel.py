@@ -26,6 +26,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, MutableMapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -160,10 +161,8 @@ class Channel:
         found = bytearray()
         while len(found) < count:
             size = min(count - len(found), CHUNK)
-            part = self._perform(
-                lambda size=size: self._link.recv(size),  # type: ignore[misc]
-                SEND_SECONDS if found else patience,
-            )
+            seconds = SEND_SECONDS if found else patience
+            part = self._perform(partial(self._link.recv, size), seconds)
             if not part:
                 raise ConnectionError("the other side has closed the connection")
             found += part
@@ -174,11 +173,7 @@ class Channel:
         rest = memoryview(data)
         with self._writing:
             while rest:
-                part = rest[:CHUNK]
-                sent = self._perform(
-                    lambda part=part: self._link.send(part),  # type: ignore[misc]
-                    SEND_SECONDS,
-                )
+                sent = self._perform(partial(self._link.send, rest[:CHUNK]), SEND_SECONDS)
                 rest = rest[sent:]
 
     def send(self, message: bytes) -> None:

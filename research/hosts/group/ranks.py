@@ -107,18 +107,10 @@ def _research(environment: Mapping[str, str]) -> Placement | None:
     if not coordinator:
         return None
     # In Kubernetes, the manifest sets the number of processes, and the job sets the index.
-    index = environment.get("RESEARCH_PROCESS", environment.get("JOB_COMPLETION_INDEX", ""))
-    numbers = []
-    for name, value in (
-        ("RESEARCH_PROCESSES", environment.get("RESEARCH_PROCESSES", "")),
-        ("RESEARCH_PROCESS", index),
-    ):
-        if not value.isdecimal():
-            raise UserError(
-                f"with RESEARCH_COORDINATOR, {name} must be a whole number, but is {value!r}"
-            )
-        numbers.append(int(value))
-    processes, process = numbers
+    variables = {"RESEARCH_PROCESS": environment.get("JOB_COMPLETION_INDEX", ""), **environment}
+    condition = "with RESEARCH_COORDINATOR, "
+    processes = _number(variables, "RESEARCH_PROCESSES", condition)
+    process = _number(variables, "RESEARCH_PROCESS", condition)
     if process >= processes:
         raise UserError(
             f"RESEARCH_PROCESS must be below RESEARCH_PROCESSES = {processes}, but is {process}: "
@@ -250,10 +242,10 @@ def _tpu_hosts(variable: str, text: str) -> list[str]:
     return [re.sub(r"^([^:]+|\[.+\]):\d+$", r"\1", entry.strip()) for entry in text.split(",")]
 
 
-def _number(environment: Mapping[str, str], name: str) -> int:
+def _number(environment: Mapping[str, str], name: str, condition: str = "") -> int:
     value = environment.get(name, "")
     if not value.isdecimal():
-        raise UserError(f"{name} must be a whole number, but is {value!r}")
+        raise UserError(f"{condition}{name} must be a whole number, but is {value!r}")
     return int(value)
 
 

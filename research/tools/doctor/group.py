@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from research.base.private_folders import write_private
 from research.base.threads import within
 from research.deployment.elastic.channel import HANDSHAKE_SECONDS, Channel, Credentials, Listener
+from research.deployment.elastic.options import parse_address
 from research.hosts.group.ranks import Placement
 from research.hosts.system.network import is_loopback, is_unix, own_address
 from research.tools.doctor.probe import reason
@@ -176,15 +177,10 @@ def _port_file(coordinator: str) -> Path:
     return Path(coordinator.removeprefix("unix:") + ".doctor")
 
 
-def _address(coordinator: str) -> tuple[str, int]:
-    name, _, port = coordinator.rpartition(":")
-    return name.strip("[]"), int(port)
-
-
 def _connect(group: Group, coordinator: str, seconds: float) -> None:
     def attempt() -> Channel:
         if not is_unix(coordinator):
-            return group.credentials.connect(_address(coordinator))
+            return group.credentials.connect(parse_address(coordinator))
         port, key = json.loads(_port_file(coordinator).read_text())
         group.credentials = Credentials(bytes.fromhex(key))
         return group.credentials.connect(("127.0.0.1", port))
@@ -214,7 +210,7 @@ def _admit(group: Group, coordinator: str, secret: bytes, seconds: float) -> Non
         except OSError:
             channel.close()
 
-    name, port = ("127.0.0.1", 0) if is_unix(coordinator) else _address(coordinator)
+    name, port = ("127.0.0.1", 0) if is_unix(coordinator) else parse_address(coordinator)
     deadline = time.monotonic() + seconds
     with contextlib.ExitStack() as stack:
         address = name if is_loopback(name) else own_address(name)  # as a run's coordinator
