@@ -18,7 +18,7 @@ from typing import Any
 
 import jax
 
-from research.algorithms.asynchronous.engine.functions import ServerFunctions
+from research.algorithms.asynchronous.engine.server import ServerEngine
 from research.base.masking import masked_command
 from research.base.paths import with_absolute_paths
 from research.deployment.actors.server import (
@@ -114,21 +114,21 @@ class _ServerLoop(ActiveRun):
 
     def serve(self, on_applied: Callable[[AppliedPush], None]) -> None:
         """Hands the restored state to the server."""
-        functions, path = self.training.functions, self.folder.path
-        assert isinstance(functions, ServerFunctions)
+        engine, path = self.training.engine, self.folder.path
+        assert isinstance(engine, ServerEngine)
         (path / "server").mkdir(exist_ok=True)
         saved = read_json(path / f"server/{self.step}.json")  # empty if no server has saved it
         queue = saved.get("queue", {"first": self.step})
         starts = int(read_file(path / "server/starts") or 0) + 1
         write_atomically(path / "server/starts", str(starts))
         self.server = ParameterServer(
-            ServerModel(functions, self.state),
-            SequentialStepQueue(self.end, functions.timeline.period, **queue),
+            ServerModel(engine, self.state),
+            SequentialStepQueue(self.end, engine.timeline.period, **queue),
             self.end,
-            functions.timeline.workers,
-            functions.timeline.policy,
+            engine.timeline.workers,
+            engine.timeline.policy,
             starts,
-            functions.timeline.maximum_staleness,
+            engine.timeline.maximum_staleness,
             on_applied=on_applied,
         )
         self.server.restore(self.server.to_json() | {"step": self.step} | saved)
@@ -138,7 +138,7 @@ class _ServerLoop(ActiveRun):
         self._pushes = JsonLines(path / "pushes.jsonl")
         self.resources.callback(self._pushes.close)
         self.on_metrics.append(self._add_counts)
-        print_summary(workers=f"{functions.timeline.workers} and a server, each in its own process")
+        print_summary(workers=f"{engine.timeline.workers} and a server, each in its own process")
 
     def compile(self) -> None:
         """Traces a step, to refuse what the workers would. On a mesh, step.json needs its text."""
@@ -202,10 +202,10 @@ class ServerRun:
         with accepting_in(opening.folder.path, opening.given.run.accept) as met:
             setup = opening.prepare(prepare_for_workers)
         setup.training.has_examples = False
-        assert isinstance(setup.training.functions, ServerFunctions)
-        self.functions = setup.training.functions
-        model = self.functions.single.abstract_state
-        self.message_arrays = self.functions.sent.take(model.parameters), model.buffers
+        assert isinstance(setup.training.engine, ServerEngine)
+        self.engine = setup.training.engine
+        model = self.engine.single.abstract_state
+        self.message_arrays = self.engine.sent.take(model.parameters), model.buffers
         """Shapes and shardings of the arrays in a message."""
         self.mesh = setup.mesh
         self.ended = False
