@@ -162,7 +162,7 @@ class Lifecycle:
         for host in self._hosts:
             count = min(host.free, layout.processes - rank)
             host.ranks = list(range(rank, rank + count))
-            host.all_ended, host.fetched = not count, False
+            host.fetched = False
             rank += count
         self.snapshot = self._hosts.request_newest_snapshot(self.number)
         address = self._hosts.own_address() if self._address == "0.0.0.0" else self._address
@@ -192,6 +192,7 @@ class Lifecycle:
         if warning := self._run.why_it_cannot_shrink(layout):
             self._hosts.log(f"warning: {warning}", once=True)
         for host in participants:
+            host.all_ended = False
             host.connection.send(
                 Start(
                     self.number,
@@ -202,8 +203,7 @@ class Lifecycle:
                     -1 if self.snapshot is None or not fetched else self.snapshot,
                     self._run.location,
                     self._run.has_config,
-                    self._multi_host,
-                    self._hosts.address(host),
+                    self._hosts.address(host) if self._multi_host else "",
                 )
             )
         self._set_state("running")
@@ -216,10 +216,6 @@ class Lifecycle:
         if current.done:
             self._finish_generation()
             return
-        for host in self._hosts:
-            if host.leaving:  # the request came while the generation was starting
-                self.stop_generation(host.leaving)
-                return
         reason = self._reason_to_kill(current, now)
         if reason is not None:
             self._kill_generation(reason)
@@ -228,6 +224,7 @@ class Lifecycle:
 
     def _reason_to_kill(self, current: Generation, now: float) -> EndReason | None:
         """Returns why the workers cannot continue, or None."""
+        current.watchdog.stopped = [rank for host in self._hosts for rank in host.stopped]
         return current.end_reason(
             now,
             self._coordination.is_alive(),

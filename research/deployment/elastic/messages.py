@@ -15,6 +15,7 @@ from typing import Any
 from research.base.configuration import NonNegativeInt, PositiveInt, check, from_json, to_json
 from research.deployment.elastic.channel import Channel
 from research.errors import UserError
+from research.run_folder.storage.memory.snapshot_files import SnapshotPart
 
 # Parts of messages ----------------------------------------------------------------------------
 
@@ -34,17 +35,6 @@ class Address:
 
     host: str
     port: PositiveInt
-
-
-@dataclass(frozen=True)
-class SnapshotPart:
-    """A snapshot file in the memory of a host (see `run_folder.storage.memory.snapshot_files`)."""
-
-    generation: NonNegativeInt
-    step: NonNegativeInt
-    rank: NonNegativeInt
-    part: str
-    parts: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -89,7 +79,6 @@ class WorkerState:
     """Step at which it has finished or stopped."""
     reason: str | None = None
     """Why it has stopped."""
-    devices: int | None = None
     identity: str | None = None
     folder: str | None = None
     address: str | None = None
@@ -137,6 +126,12 @@ class HostStatus:
     ready: NonNegativeInt
     snapshots: tuple[SnapshotPart, ...] | None
     """Snapshot files in its memory (None: its workers train)."""
+    stopped: tuple[int, ...] = ()
+    """Ranks that a signal such as SIGSTOP has stopped."""
+    ended: NonNegativeInt | None = None
+    """Its last generation, once all its workers have ended."""
+    leaving: str | None = None
+    """Signal that has asked the host to leave."""
 
 
 @dataclass(frozen=True)
@@ -147,19 +142,12 @@ class WorkerReady:
 
 
 @dataclass(frozen=True)
-class Started:
-    """The workers of a generation have started."""
-
-    pids: dict[str, int]
-    """Process numbers by rank."""
-
-
-@dataclass(frozen=True)
 class WorkerReport:
     """A change of a worker's state."""
 
     rank: NonNegativeInt
     generation: NonNegativeInt
+    pid: int
     state: WorkerState
 
 
@@ -173,25 +161,16 @@ class StartFailed:
 
 @dataclass(frozen=True)
 class WorkerEnded:
-    """A worker has ended."""
+    """A worker has ended, and its agent has not killed it."""
 
     rank: NonNegativeInt
     generation: NonNegativeInt
     status: int
     """Exit status; negative signal number if a signal ended it."""
-    killed_by_us: bool = False
+    host: str = ""
     pid: int = 0
     state: WorkerState = field(default_factory=WorkerState)
     last_lines: tuple[str, ...] = ()
-    stopped: tuple[int, ...] = ()
-    """Ranks that a signal has stopped, on the same host."""
-
-
-@dataclass(frozen=True)
-class AllEnded:
-    """All workers of a host have ended."""
-
-    generation: NonNegativeInt
 
 
 @dataclass(frozen=True)
@@ -200,20 +179,6 @@ class Fetched:
 
     ticket: int
     success: bool
-
-
-@dataclass(frozen=True)
-class StacksWritten:
-    """The workers of a host write their stacks, except for those that a signal has stopped."""
-
-    stopped: tuple[int, ...]
-
-
-@dataclass(frozen=True)
-class Leaving:
-    """A host must leave, because of a signal."""
-
-    reason: str
 
 
 # From the controller to an agent --------------------------------------------------------------
@@ -274,9 +239,8 @@ class Start:
     run: RunLocation | None
     has_config: bool
     """Whether the run folder has a config, so that the run can be resumed."""
-    multi_host: bool
     address: str = ""
-    """Address at which the other hosts reach this one."""
+    """Address at which the other hosts reach this one; empty if there are none."""
 
 
 @dataclass(frozen=True)
@@ -303,19 +267,7 @@ class WriteStacks:
     """Ask the workers to write their stacks."""
 
 
-ToController = (
-    Hello
-    | HostStatus
-    | WorkerReady
-    | Started
-    | WorkerReport
-    | StartFailed
-    | WorkerEnded
-    | AllEnded
-    | Fetched
-    | StacksWritten
-    | Leaving
-)
+ToController = Hello | HostStatus | WorkerReady | WorkerReport | StartFailed | WorkerEnded | Fetched
 ToAgent = Heartbeat | Log | Exit | Fetch | Start | Stop | Kill | Pause | WriteStacks
 ControlMessage = ToController | ToAgent
 
