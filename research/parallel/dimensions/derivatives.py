@@ -1,22 +1,22 @@
 """Traces the rules of custom derivatives, which a program holds only as Python functions."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from itertools import compress
 
 import jax
-from jax.extend.core import Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn
 
-from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of, traced_rule
+from research.parallel.jaxprs.rewriting import (
+    differentiable,
+    is_float,
+    of_floats,
+    shape_of,
+    traced_rule,
+)
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 Arrays = list[jax.Array]
-
-
-def differentiable(equation: JaxprEqn) -> list[bool]:
-    """Returns whether a custom derivative is one by each operand. The first ones are constants."""
-    fixed = equation.params.get("num_consts", 0)
-    return [number >= fixed and is_float(atom) for number, atom in enumerate(equation.invars)]
 
 
 def rule_programs(equation: JaxprEqn) -> list[Jaxpr] | None:
@@ -39,7 +39,7 @@ def rule_programs(equation: JaxprEqn) -> list[Jaxpr] | None:
 
 def _jvp_programs(equation: JaxprEqn) -> list[Jaxpr]:
     def pushforward(operands: Arrays, tangents: Arrays) -> tuple[Arrays, Arrays]:
-        function, varying = _of_floats(equation, operands)
+        function, varying = of_floats(equation, operands)
         _, tangents, results = jax.jvp(function, (varying,), (tangents,), has_aux=True)
         return results, tangents
 
@@ -49,7 +49,7 @@ def _jvp_programs(equation: JaxprEqn) -> list[Jaxpr]:
 
 def _vjp_programs(equation: JaxprEqn) -> list[Jaxpr]:
     def forward(operands: Arrays) -> tuple[Arrays, object]:
-        _, pullback, results = jax.vjp(*_of_floats(equation, operands), has_aux=True)
+        _, pullback, results = jax.vjp(*of_floats(equation, operands), has_aux=True)
         return results, pullback  # the leaves of a pullback are its residuals
 
     def backward(pullback: Callable[[Arrays], tuple[Arrays]], cotangents: Arrays) -> tuple[Arrays]:
@@ -59,23 +59,3 @@ def _vjp_programs(equation: JaxprEqn) -> list[Jaxpr]:
     first, (_, pullback) = trace([*map(shape_of, equation.invars)])
     cotangents = [*map(shape_of, filter(is_float, equation.outvars))]
     return [first, make_jaxpr(backward)(pullback, cotangents)]
-
-
-def _of_floats(
-    equation: JaxprEqn, operands: Sequence[jax.Array]
-) -> tuple[Callable[[Arrays], tuple[Arrays, Arrays]], Arrays]:
-    """Returns the equation as a function of its differentiable operands, and their values. The
-    function returns the results that are floats, and then all results."""
-    inputs = [Var(atom.aval) for atom in equation.invars]
-    outputs = [Var(result.aval) for result in equation.outvars]
-    alone = [equation.replace(invars=[*inputs], outvars=outputs)]
-    call = as_function(equation.params["call_jaxpr"], alone, inputs, outputs, {})
-    flags = differentiable(equation)
-
-    def function(varying: Arrays) -> tuple[Arrays, Arrays]:
-        remaining = iter(varying)
-        pairs = zip(operands, flags, strict=True)
-        results = call(*(next(remaining) if flag else operand for operand, flag in pairs))
-        return [*compress(results, map(is_float, outputs))], [*results]
-
-    return function, [*compress(operands, flags)]

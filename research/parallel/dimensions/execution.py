@@ -17,7 +17,6 @@ import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.derivatives import differentiable
 from research.parallel.dimensions.row_keys import drawn_rows
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import (
@@ -30,7 +29,7 @@ from research.parallel.dimensions.splits import (
     unfolded,
 )
 from research.parallel.dimensions.steps import Part, Program, Step, Value, all_steps
-from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.jaxprs.rewriting import differentiable, is_float
 from research.parallel.spmd.layout import axes_of_dimension
 
 Arrays = list[jax.Array]

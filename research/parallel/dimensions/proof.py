@@ -19,7 +19,7 @@ import jax
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.parallel.dimensions import sorted_rows
-from research.parallel.dimensions.derivatives import differentiable, rule_programs
+from research.parallel.dimensions.derivatives import rule_programs
 from research.parallel.dimensions.rules import Atom, Reduction, shape
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import Fact, Late, Loop, Program, Step, Value, whole_program
@@ -28,6 +28,7 @@ from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM, WITH_BODIES
 from research.parallel.jaxprs.rewriting import (
     JAX,
+    differentiable,
     has_custom_gradient,
     is_custom_gradient,
     is_float,

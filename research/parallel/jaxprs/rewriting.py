@@ -47,6 +47,7 @@ PACKAGE = str(paths.PACKAGE) + os.sep
 """The folder of this package's source files."""
 
 Atom = Var | Literal
+Arrays = list[jax.Array]
 Nesting = tuple[tuple[Jaxpr, JaxprEqn], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
 Rewrite = Callable[[JaxprEqn, Nesting], list[JaxprEqn] | None]
@@ -258,22 +259,19 @@ def _taking_closure(
     """Returns the function of `equation` as a `custom_vjp` of its operands and its `closure`."""
     call = equation.params["call_jaxpr"]
     num_operands = len(equation.invars)
-    num_constants = equation.params.get("num_consts", 0)
-    jaxpr = derivative
 
     def backward(inputs: Sequence[jax.Array], cotangents: Sequence[jax.Array]) -> Tree:
         values = list(derivative.consts)
         for number, value in zip(closure, inputs[num_operands:], strict=True):
             values[number] = value
-        constants = dict(zip(jaxpr.constvars, values, strict=True))
-        run = as_function(derivative, jaxpr.eqns, jaxpr.invars, jaxpr.outvars, constants)
+        constants = dict(zip(derivative.constvars, values, strict=True))
+        run = as_function(
+            derivative, derivative.eqns, derivative.invars, derivative.outvars, constants
+        )
         float_cotangents = compress(cotangents, map(is_float, equation.outvars))
         float_gradients = iter(run(*inputs[:num_operands], *float_cotangents))
-        gradients = [
-            next(float_gradients) if is_float(operand) else None
-            for operand in equation.invars[num_constants:]
-        ]
-        return (*[None] * num_constants, *gradients, *[None] * len(closure))
+        gradients = [next(float_gradients) if flag else None for flag in differentiable(equation)]
+        return (*gradients, *[None] * len(closure))
 
     function = jax.custom_vjp(lambda *inputs: jaxpr_as_fun(call)(*inputs[:num_operands]))
     function.defvjp(lambda *inputs: (function(*inputs), inputs), backward)
@@ -303,31 +301,45 @@ def _is_of_user(custom_call: JaxprEqn) -> bool:
 def derivative_of(equation: JaxprEqn) -> Jaxpr | None:
     """Returns the program from the operands and the cotangents of a custom derivative to the
     gradients. It is None if JAX cannot trace it."""
-    # New variables, because an operand may be a literal or may occur twice.
-    inputs = [Var(operand.aval) for operand in equation.invars]
-    alone = equation.params["call_jaxpr"].replace(
-        constvars=[],
-        invars=inputs,
-        outvars=equation.outvars,
-        eqns=[equation.replace(invars=[*inputs])],
-    )
-    num_constants = equation.params.get("num_consts", 0)
 
-    def derivative(operands: list[jax.Array], cotangents: list[jax.Array]) -> list[jax.Array]:
-        def floats(*varying: jax.Array) -> list[jax.Array]:
-            results = jaxpr_as_fun(alone)(*operands[:num_constants], *varying)
-            return [*compress(results, map(is_float, equation.outvars))]
-
-        _, pullback = jax.vjp(floats, *operands[num_constants:])
-        gradients = pullback(cotangents)
-        return [gradient for gradient in gradients if gradient.dtype != jax.dtypes.float0]
+    def derivative(operands: Arrays, cotangents: Arrays) -> Arrays:
+        _, pullback, _ = jax.vjp(*of_floats(equation, operands), has_aux=True)
+        [gradients] = pullback(cotangents)
+        return gradients
 
     def trace() -> Jaxpr:
         cotangents = [shape_of(result) for result in equation.outvars if is_float(result)]
         make_program = make_jaxpr(derivative, axis_env=_axes_of_collectives())
-        return make_program([*map(shape_of, inputs)], cotangents)
+        return make_program([*map(shape_of, equation.invars)], cotangents)
 
     return traced_rule(equation, trace)
+
+
+def differentiable(equation: JaxprEqn) -> list[bool]:
+    """Returns whether a custom derivative is one by each operand. The first ones are constants."""
+    fixed = equation.params.get("num_consts", 0)
+    return [number >= fixed and is_float(atom) for number, atom in enumerate(equation.invars)]
+
+
+def of_floats(
+    equation: JaxprEqn, operands: Sequence[jax.Array]
+) -> tuple[Callable[[Arrays], tuple[Arrays, Arrays]], Arrays]:
+    """Returns the equation as a function of its differentiable operands, and their values. The
+    function returns the results that are floats, and then all results."""
+    # New variables, because an operand may be a literal or may occur twice.
+    inputs = [Var(atom.aval) for atom in equation.invars]
+    outputs = [Var(result.aval) for result in equation.outvars]
+    alone = [equation.replace(invars=[*inputs], outvars=outputs)]
+    call = as_function(equation.params["call_jaxpr"], alone, inputs, outputs, {})
+    flags = differentiable(equation)
+
+    def function(varying: Arrays) -> tuple[Arrays, Arrays]:
+        remaining = iter(varying)
+        pairs = zip(operands, flags, strict=True)
+        results = call(*(next(remaining) if flag else operand for operand, flag in pairs))
+        return [*compress(results, map(is_float, outputs))], [*results]
+
+    return function, [*compress(operands, flags)]
 
 
 _FAILED_RULES: set[Hashable] = set()

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import jax
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
-from research.parallel.dimensions.derivatives import differentiable, rule_programs
+from research.parallel.dimensions.derivatives import rule_programs
 from research.parallel.dimensions.proof import body_of
 from research.parallel.dimensions.rules import Atom, Reduction, shape
 from research.parallel.dimensions.splits import (
@@ -36,7 +36,7 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import Graph
 from research.parallel.jaxprs.primitives import DRAWS, PLAIN_CALLS, RANDOM
-from research.parallel.jaxprs.rewriting import is_float, shape_of
+from research.parallel.jaxprs.rewriting import differentiable, is_float, shape_of
 
 REDUCTIONS = "dot_general", "reduce_max", "reduce_sum"
 """Primitives that may reduce the tokens, because we know which of their terms have no effect."""

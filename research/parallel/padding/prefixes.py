@@ -19,11 +19,10 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import Var
 
-from research.parallel.dimensions.derivatives import differentiable
 from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import variables
-from research.parallel.jaxprs.rewriting import is_float, shape_of
+from research.parallel.jaxprs.rewriting import differentiable, is_float, shape_of
 from research.parallel.padding.axes import Flow, Node, Place, Places
 from research.parallel.padding.bounds import (
     Data,
