@@ -10,7 +10,7 @@ treat each row alone may read them, and the positions serve only as indices.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
@@ -21,7 +21,7 @@ from jax.extend.core import JaxprEqn, Literal, Var
 from research.parallel.dimensions.rules import Atom, Reduction, shape
 from research.parallel.dimensions.splits import Form, Split, divide
 from research.parallel.dimensions.steps import Fact, Step
-from research.parallel.jaxprs.rewriting import operation_of
+from research.parallel.jaxprs.rewriting import operation_of, shape_of
 
 Sources = Mapping[Var, Step]
 """The step that computes each variable."""
@@ -128,7 +128,7 @@ def _argsort(equation: JaxprEqn, fact: Fact, sources: Sources) -> Step | None:
         equation,
         (fact,),
         (positions,),
-        function=lambda operands, _: [jnp.argsort(operands[0]).astype(_dtype(result))],
+        function=lambda operands, _: [jnp.argsort(operands[0]).astype(shape_of(result).dtype)],
     )
 
 
@@ -138,7 +138,7 @@ def _index(equation: JaxprEqn, facts: Sequence[Fact]) -> Step | None:
     first = facts[0]
     if not isinstance(first, Positions):
         return None
-    number = _number(equation.invars[-1])
+    number = integer_of(equation.invars[-1])
     is_index = first.role in (Role.SORTS, Role.UNSORTS)
     if name == "floor_divide" and first.role is Role.SORTS and number is not None and number > 0:
         divided = replace(first, divisor=first.divisor * number)
@@ -246,21 +246,21 @@ def _counted(sizes: Atom, sources: Sources) -> Atom | None:
     start, index, terms = source.invars
     if filled_with(start, sources) != 0 or filled_with(terms, sources) != 1:
         return None
-    index = _unwrapped(_unchanged(index, sources), sources)
+    index = unwrapped(_unchanged(index, sources), lambda atom: _source(atom, sources))
     clip = _source(index, sources)  # as in `jnp.bincount`
-    if clip and operation_of(clip) == "clip" and [*map(_number, clip.invars[1:])] == [0]:
+    if clip and operation_of(clip) == "clip" and [*map(integer_of, clip.invars[1:])] == [0]:
         is_lower_bound = clip.params["jaxpr"].eqns[-1].primitive.name == "max"
         return _unchanged(clip.invars[0], sources) if is_lower_bound else None
     return _chosen(index, sources)
 
 
-def _unwrapped(index: Atom, sources: Sources) -> Atom:
-    """Returns x for `where(x < 0, anything, x)`."""
-    select = _source(index, sources)
+def unwrapped(index: Atom, producer: Callable[[Atom], JaxprEqn | None]) -> Atom:
+    """Returns x for `where(x < 0, anything, x)`, which JAX adds to each index."""
+    select = producer(index)
     if select is None or operation_of(select) != "select_n":
         return index
-    test = _source(select.invars[0], sources)
-    if test is None or operation_of(test) != "lt" or _number(test.invars[1]) != 0:
+    test = producer(select.invars[0])
+    if test is None or operation_of(test) != "lt" or integer_of(test.invars[1]) != 0:
         return index
     return select.invars[1] if test.invars[0] is select.invars[1] else index
 
@@ -320,10 +320,7 @@ def _source(atom: Atom, sources: Sources) -> JaxprEqn | None:
     return None if step is None or step.is_half or step.function else step.equation
 
 
-def _dtype(atom: Atom) -> np.dtype:
-    return atom.aval.dtype  # type: ignore[attr-defined]
-
-
-def _number(atom: Atom) -> int | None:
-    is_integer = isinstance(atom, Literal) and not shape(atom) and _dtype(atom).kind in "iu"
+def integer_of(atom: Atom) -> int | None:
+    """Returns the value of a literal integer, and None for any other atom."""
+    is_integer = isinstance(atom, Literal) and not shape(atom) and shape_of(atom).dtype.kind in "iu"
     return int(atom.val) if is_integer else None  # type: ignore[union-attr]

@@ -347,16 +347,22 @@ def _common_parent(paths: list[Path]) -> Path:
     return tuple(keys[0] for keys in takewhile(lambda keys: len({*keys}) == 1, by_depth))
 
 
+def ranges_taken_by(equation: JaxprEqn) -> list[range]:
+    """Returns the rows of its operand that each result of `equation` is, if it only takes rows."""
+    options = equation.params
+    if equation.primitive.name == "unstack" and options["axis"] == 0:
+        return [range(row, row + 1) for row in range(len(equation.outvars))]
+    if equation.primitive.name != "slice" or not shape_of(equation.invars[0]).shape:
+        return []
+    stack = shape_of(equation.invars[0])
+    rows = range(options["start_indices"][0], options["limit_indices"][0])
+    are_whole = shape_of(equation.outvars[0]).shape == (len(rows), *stack.shape[1:])
+    return [rows] if are_whole and rows else []
+
+
 def rows_taken_by(equation: JaxprEqn) -> list[int]:
-    """Returns the row of its operand that each result of `equation` is, if it only takes rows."""
-    name = equation.primitive.name
-    if name == "unstack" and equation.params["axis"] == 0:
-        return [*range(len(equation.outvars))]
-    if name == "slice":
-        stack = shape_of(equation.invars[0])
-        if shape_of(equation.outvars[0]).shape == (1, *stack.shape[1:]):
-            return [equation.params["start_indices"][0]]
-    return []
+    """Is `ranges_taken_by` for results that are single rows."""
+    return [rows.start for rows in ranges_taken_by(equation) if len(rows) == 1]
 
 
 def lists_in(paths: list[Path]) -> dict[Path, tuple[Path, ...]]:

@@ -21,6 +21,7 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import connected, variables
 from research.parallel.jaxprs.rewriting import bytes_of, inlined
+from research.parallel.layer_stacks.find import ranges_taken_by
 from research.parallel.pipelines.flat import FlatProgram
 
 ANYWHERE = "*"
@@ -144,20 +145,9 @@ def _portions(program: FlatProgram, undivided: Container[Var]) -> dict[Var, Port
             continue
         if equation.primitive.name == "convert_element_type" and operand in program.weights:
             stacks[equation.outvars[0]] = operand
-        for result, rows in zip(equation.outvars, _rows_taken(equation), strict=False):
+        for result, rows in zip(equation.outvars, ranges_taken_by(equation), strict=False):
             portions[result] = Portion(stacks[operand], rows)
     return portions
-
-
-def _rows_taken(equation: JaxprEqn) -> list[range]:
-    options = equation.params
-    if equation.primitive.name == "unstack" and options["axis"] == 0:
-        return [range(row, row + 1) for row in range(len(equation.outvars))]
-    if equation.primitive.name != "slice" or not shape(equation.invars[0]):
-        return []
-    rows = range(options["start_indices"][0], options["limit_indices"][0])
-    are_whole = shape(equation.outvars[0]) == (len(rows), *shape(equation.invars[0])[1:])
-    return [rows] if are_whole and rows else []
 
 
 def _uses(program: FlatProgram, portions: Iterable[Var]) -> _Uses:

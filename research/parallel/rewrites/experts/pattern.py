@@ -15,7 +15,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system.jax_internals import mesh_of
 from research.parallel.dimensions.rules import Atom, shape
-from research.parallel.dimensions.sorted_rows import is_histogram
+from research.parallel.dimensions.sorted_rows import integer_of, is_histogram, unwrapped
 from research.parallel.dimensions.steps import Step
 from research.parallel.jaxprs.graph import Graph, needed_for
 from research.parallel.jaxprs.rewriting import operation_of, shape_of
@@ -203,9 +203,9 @@ def _as_quotient(graph: Graph, index: Atom) -> tuple[Atom, int]:
         return _as_quotient(graph, operands[0])  # a gather takes indexes [n, 1]
     if name == "convert_element_type" and _is_long_integer(operands[0]) and _is_long_integer(index):
         return _as_quotient(graph, operands[0])  # with x64, JAX narrows each index
-    if name == "select_n" and _wraps_negative_indexes(graph, source):
+    if name == "select_n" and unwrapped(index, graph.producer) is not index:
         return _as_quotient(graph, operands[1])
-    if name == "floor_divide" and (divisor := _integer(operands[1]) or 0) > 0:
+    if name == "floor_divide" and (divisor := integer_of(operands[1]) or 0) > 0:
         base, earlier = _as_quotient(graph, operands[0])
         return base, earlier * divisor
     return index, 1
@@ -233,14 +233,6 @@ def _as_repeated_range(graph: Graph, index: Atom) -> tuple[Atom, int]:
     return base, k * sizes[1]
 
 
-def _wraps_negative_indexes(graph: Graph, select: JaxprEqn) -> bool:
-    """Returns whether this is `where(x < 0, anything, x)`, as JAX adds it to each index."""
-    test = graph.producer(select.invars[0])
-    if test is None or operation_of(test) != "lt":
-        return False
-    return test.invars[0] is select.invars[1] and _integer(test.invars[1]) == 0
-
-
 def _sorted_by(graph: Graph, index: Atom) -> Atom | None:
     """Returns the array whose ascending `argsort` is `index`, if there is one."""
     argsort = graph.producer(index)
@@ -259,11 +251,6 @@ def _is_argsort(graph: Graph, atom: Atom) -> bool:
 
 def _is_long_integer(atom: Atom) -> bool:
     return shape_of(atom).dtype in ("int32", "int64")
-
-
-def _integer(atom: Atom) -> int | None:
-    is_integer = isinstance(atom, Literal) and shape_of(atom).dtype.kind == "i"
-    return int(atom.val) if is_integer else None  # type: ignore[union-attr]
 
 
 # Equations ----------------------------------------------------------------------------------------
