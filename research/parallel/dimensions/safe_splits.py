@@ -28,11 +28,12 @@ from jax.extend.core import JaxprEqn
 
 from research.errors import UserError
 from research.hosts.system import jax_internals
+from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.known_splits import ALWAYS_KNOWN, Crossing, whole_axes
 from research.parallel.dimensions.rules import RULES, WINDOWS, Dimensions, rule_of, shape
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float
-from research.parallel.spmd.layout import axes_of_dimension
+from research.parallel.spmd.layout import axes_of_dimension, constrain_only
 
 STAYS_SPLIT = "stays_split"
 """The scope of a window that is known to be right on `context`. Its derivatives inherit it."""
@@ -200,17 +201,15 @@ def _without_idle_axes(constraint: JaxprEqn) -> list[JaxprEqn] | None:
 
 def _whole(equation: JaxprEqn, axes: _WholeAxes, *operands: jax.Array) -> list[jax.Array]:
     """Computes an operation on arrays in which none of these `axes` is split."""
-    results = equation.primitive.bind(*map(_unsplit, operands, axes.operands), **equation.params)
-    if not equation.primitive.multiple_results:
-        results = [results]
-    return [*map(_unsplit, results, axes.results)]
+    results = bind(equation, [*map(unsplit, operands, axes.operands)])
+    return [*map(unsplit, results, axes.results)]
 
 
-def _unsplit(array: jax.Array, axes: Collection[int]) -> jax.Array:
-    if not axes:
+def unsplit(array: jax.Array, axes: Collection[int]) -> jax.Array:
+    """Returns an `array` that no device splits along these `axes`. XLA shards the others."""
+    if not axes or jax.sharding.get_abstract_mesh().explicit_axes:  # these take no constraints
         return array
-    names = [None if axis in axes else jax.P.UNCONSTRAINED for axis in range(array.ndim)]
-    return lax.with_sharding_constraint(array, jax.P(*names))
+    return constrain_only(array, dict.fromkeys(axes, ()))
 
 
 # Slices -------------------------------------------------------------------------------------------

@@ -42,7 +42,12 @@ from research.parallel.kernels.sharded_head import (
     entries_at_labels,
     has_one_label_each,
 )
-from research.parallel.spmd.layout import axes_of_dimension, axes_of_spec, partition_spec
+from research.parallel.spmd.layout import (
+    axes_of_dimension,
+    axes_of_spec,
+    constrain_only,
+    partition_spec,
+)
 from research.parallel.spmd.mesh import summable
 
 
@@ -242,10 +247,9 @@ def _with_whole_table(equation: JaxprEqn) -> list[JaxprEqn]:
 
     def constraint(array: Atom, is_whole: Callable[[int], bool]) -> JaxprEqn:
         """Returns a constraint for the type of `array`. The caller connects it."""
-        dimensions = range(len(shape(array)))
-        spec = P(*(None if is_whole(dimension) else P.UNCONSTRAINED for dimension in dimensions))
+        whole = dict.fromkeys(filter(is_whole, range(len(shape(array)))), ())
         with jax_internals.context_of(equation):
-            traced = make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, spec))(array.aval)
+            traced = make_jaxpr(partial(constrain_only, names=whole))(array.aval)
         return traced.eqns[0]
 
     # Dimensions of examples may stay split: no index points along them.

@@ -61,7 +61,7 @@ from research.parallel.pipelines.pipeline import (
     zeros,
 )
 from research.parallel.pipelines.ticks import EXAMPLE, Route, Task, Ticks
-from research.parallel.spmd.layout import is_split, partition_spec
+from research.parallel.spmd.layout import constrain_only, is_split
 from research.parallel.spmd.mesh import has_global_barriers, platform
 
 OF_LAYERS = "forward", "backward", "weights"
@@ -543,10 +543,7 @@ def _split_by_rows(array: jax.Array, activations: Tree) -> jax.Array:
     shapes = [x.shape for x in jax.tree.leaves(activations) if x.ndim > 1]
     if array.shape[1:] not in shapes or not is_split("batch"):
         return array
-    mesh = jax.sharding.get_abstract_mesh()
-    free = [jax.P.UNCONSTRAINED] * (array.ndim - 2)
-    rows = partition_spec((None, "batch"), array.shape[:2], mesh, strict=False)
-    return jax.lax.with_sharding_constraint(array, jax.P(*rows, *free))
+    return constrain_only(array, {0: (), 1: "batch"})
 
 
 def _resharded(x: Tree, before: Callable[[Tree], Tree], after: Callable[[Tree], Tree]) -> Tree:

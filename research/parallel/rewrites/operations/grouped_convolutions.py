@@ -25,6 +25,7 @@ from jax.interpreters import mlir
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.dimensions.safe_splits import unsplit
 from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, inlined
 from research.parallel.jaxprs.stand_ins import StandIn
 from research.parallel.rewrites.operations.cpu_convolutions import fast_convolutions
@@ -88,20 +89,13 @@ def _convolve(equation: JaxprEqn, devices: int, x: jax.Array, kernel: jax.Array)
     is_depthwise = groups == x.shape[group_axis] == kernel.shape[layout.rhs_spec[0]]
     whole_axes = []
     if groups % devices and not is_depthwise:  # a shard could end within a group
-        x = _whole_along(x, group_axis)
-        kernel = _whole_along(kernel, layout.rhs_spec[0])
+        x = unsplit(x, [group_axis])
+        kernel = unsplit(kernel, [layout.rhs_spec[0]])
         whole_axes.append(feature_axis)
     if has_batch_groups:  # XLA may even split an axis of size 1, for a slice of a sharded kernel
         whole_axes.append(batch_axis)
-    y = _whole_along(_bind(equation, x, kernel, **options), *whole_axes)
+    y = unsplit(_bind(equation, x, kernel, **options), whole_axes)
     return y.transpose(order)
-
-
-def _whole_along(array: jax.Array, *axes: int) -> jax.Array:
-    if not axes or jax.sharding.get_abstract_mesh().explicit_axes:  # these take no constraints
-        return array
-    names = [None if axis in axes else jax.P.UNCONSTRAINED for axis in range(array.ndim)]
-    return jax.lax.with_sharding_constraint(array, jax.P(*names))
 
 
 # Convolutions that JAX may still transform --------------------------------------------------------
