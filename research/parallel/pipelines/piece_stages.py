@@ -40,7 +40,7 @@ from research.parallel.pipelines.pipeline import (
     zeros,
 )
 from research.parallel.pipelines.recomputation import Remat, with_remat
-from research.parallel.pipelines.schedules import Schedule
+from research.parallel.pipelines.schedules import IDLE, Schedule
 from research.parallel.spmd.fsdp import gather_parameter
 from research.parallel.spmd.layout import with_embed
 
@@ -92,7 +92,7 @@ def in_pieces(model: Uncut, schedule: Schedule, batch: Batch, by_device: bool) -
     """Returns the gradient of the `batch`, or None without a backward pass, and the report. The
     `schedule` must skip idle passes. See `on_stages` for `by_device`."""
     trained, frozen = map(_Spread.of, model.weights, model.stored)
-    has_backward = any(phase.backward for phase in schedule.phases)
+    has_backward = (schedule.backward != IDLE).any()
 
     def on_device(context: StageContext) -> tuple[Gradients, Tree]:
         pieces = _Pieces(model, trained, frozen, context)

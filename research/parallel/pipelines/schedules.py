@@ -17,7 +17,7 @@ interleaved    The same in R rounds.
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from itertools import groupby, pairwise
+from itertools import groupby
 from typing import TYPE_CHECKING, Literal, NamedTuple, Self
 
 import numpy as np
@@ -113,16 +113,6 @@ class Schedule:
         return int((started - finished_before).max())
 
     @property
-    def phases(self) -> list["Phase"]:
-        """The ticks, divided into ranges with the same kinds of work."""
-        kinds = np.stack([(t != IDLE).any(axis=1) for t in (self.forward, self.backward)], axis=1)
-        cuts = [0, *(np.flatnonzero((kinds[1:] != kinds[:-1]).any(axis=1)) + 1), len(kinds)]
-        return [
-            Phase(int(first), int(last), bool(kinds[first, 0]), bool(kinds[first, 1]))
-            for first, last in pairwise(cuts)
-        ]
-
-    @property
     def slots(self) -> Iterator["Slot"]:
         """The sequence of work. A tick lasts as long as its slowest stage."""
         tables: dict[PassKind, np.ndarray] = {"forward": self.forward, "backward": self.backward}
@@ -173,15 +163,6 @@ class Schedule:
             return "·"
         letter = chr(ord("a") + self.round(unit)) if self.rounds > 1 else ""
         return f"{slot.kind[0].upper()}{self.microbatch(unit)}{letter}"
-
-
-class Phase(NamedTuple):
-    """Ticks `first` to `last` (exclusive), all with the same kinds of work."""
-
-    first: int
-    last: int
-    forward: bool
-    backward: bool
 
 
 class Slot(NamedTuple):
@@ -316,18 +297,10 @@ def from_order(
 def in_lockstep(name: str, stages: int, microbatches: int, rounds: int) -> Schedule:
     """Returns the table in lockstep that is nearest to the schedule with this `name`."""
     if rounds > 1 or name == "interleaved":
-        return interleaved(stages, microbatches, rounds)
-    return (gpipe if name == "gpipe" else one_forward_one_backward)(stages, microbatches)
-
-
-def gpipe(stages: int, microbatches: int) -> Schedule:
-    """Returns the schedule with all microbatches forward, then all backward in reverse order."""
-    return _forward_then_backward("gpipe", stages, microbatches, 1)
-
-
-def interleaved(stages: int, microbatches: int, rounds: int) -> Schedule:
-    """Returns gpipe's schedule in several `rounds`, each over a smaller group of layers."""
-    return _forward_then_backward("interleaved", stages, microbatches, rounds)
+        return _forward_then_backward("interleaved", stages, microbatches, rounds)
+    if name == "gpipe":
+        return _forward_then_backward(name, stages, microbatches, rounds)
+    return one_forward_one_backward(stages, microbatches)
 
 
 def one_forward_one_backward(stages: int, microbatches: int) -> Schedule:
@@ -348,6 +321,7 @@ def one_forward_one_backward(stages: int, microbatches: int) -> Schedule:
 
 
 def _forward_then_backward(name: str, stages: int, microbatches: int, rounds: int) -> Schedule:
+    """Returns the schedule with all units forward, then all backward in reverse order."""
     absent = -microbatches % stages  # in the last group
     units = rounds * (microbatches + absent) - absent
     ticks = np.arange(units + stages - 1)[:, None]

@@ -267,7 +267,8 @@ def _units_of_passes(schedule: Schedule) -> dict[str, np.ndarray]:
             units["weights"] = schedule.weights
         units["loss"] = units.pop("loss")  # all stages meet for the loss, so it ends the tick
     units = {name: table for name, table in units.items() if (table != IDLE).any()}
-    if schedule.skips_idle or any(phase.forward and phase.backward for phase in schedule.phases):
+    have_both = (schedule.forward != IDLE).any(axis=1) & (schedule.backward != IDLE).any(axis=1)
+    if schedule.skips_idle or have_both.any():
         return units
     return _one_pass_after_another(units)
 
