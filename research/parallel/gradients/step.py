@@ -332,12 +332,7 @@ class SummedFunction:
         return Layered(rewritten, layers, stored, self._in_chunks)
 
     def _in_chunks(self, call: Callable[[], Tree], shared: Tree) -> Tree:
-        notes: list[Note] = []
-        weights = shared, self.frozen, self.closed_over
-        rewrites = rewrites_for(self.rewrites, notes, Stage.SHARE)
-        result = with_rewrites(call, weights, rewrites, notes)()
-        add_notes(self.notes, notes)
-        return result
+        return self._rewritten(call, (shared, self.frozen), stage=Stage.SHARE)
 
     def _shards_of_layers(self, layers: ModelLayers) -> tuple[Tree, Tree]:
         """Returns the shapes and shardings of the trained stacks, and those of the frozen ones."""
@@ -349,6 +344,7 @@ class SummedFunction:
         call: Callable[[], Tree],
         weights: Tree,
         finish: Callable[[Jaxpr], Jaxpr] | None = None,
+        stage: Stage = Stage.LOSS,
     ) -> Tree:
         """Returns `call()` with kernels and mixed precision, and the constraints of `finish`.
 
@@ -356,7 +352,8 @@ class SummedFunction:
         """
         notes: list[Note] = []
         weights = weights, self.closed_over
-        result = with_rewrites(call, weights, rewrites_for(self.rewrites, notes), notes, finish)()
+        rewrites = rewrites_for(self.rewrites, notes, stage)
+        result = with_rewrites(call, weights, rewrites, notes, finish)()
         add_notes(self.notes, notes)
         return result
 

@@ -46,7 +46,6 @@ from research.parallel.pipelines.pipeline import (
     StageContext,
     StagedModel,
     Sums,
-    add,
     add_gradient,
     as_activations,
     as_shares,
@@ -387,8 +386,9 @@ class _Stage:
         """Adds the report of a pass."""
         totals, stacks = sums_and_rows(carry.reports[name])
         terms, rows = sums_and_rows(zero_unless(task.is_busy, sums.report))
-        rows = add(at(stacks, task.microbatch), rows)
-        report = with_rows(add(totals, terms), _stored(stacks, rows, task.microbatch))
+        rows = jax.tree.map(jnp.add, at(stacks, task.microbatch), rows)
+        totals = jax.tree.map(jnp.add, totals, terms)
+        report = with_rows(totals, _stored(stacks, rows, task.microbatch))
         return carry._replace(reports=carry.reports | {name: report})
 
     def _added(self, carry: Carry, task: Task, layers: Tree, shared: Tree) -> Carry:

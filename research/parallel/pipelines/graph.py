@@ -32,7 +32,7 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.proof import body_of
-from research.parallel.dimensions.rules import Atom
+from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.jaxprs.bodies import follow, scan_inputs
 from research.parallel.jaxprs.graph import (
     depending_on,
@@ -277,7 +277,7 @@ class LayerGraph:
         if equation.primitive.name == "reshard":
             convert = partial(_on_mesh, mesh=_mesh_of(result), origin=_mesh_of(stack))
         else:
-            convert = partial(jax.lax.convert_element_type, new_dtype=_aval(result).dtype)
+            convert = partial(jax.lax.convert_element_type, new_dtype=shape_of(result).dtype)
         rows = self.stacks[stack]
         with jax_internals.context_of(equation):
             self.stacks[result] = [self._add_call(convert, [row], j) for j, row in enumerate(rows)]
@@ -318,10 +318,10 @@ class LayerGraph:
         indexes = equation.params.get("start_indices") or list(map(self.constants.get, starts))
         if not all(isinstance(index, int | np.integer | np.ndarray) for index in indexes):
             return None
-        shape = _aval(stack).shape
-        if _aval(part).shape != (1, *shape[1:]) or shape[0] != len(self.parameters):
+        sizes = shape(stack)
+        if shape(part) != (1, *sizes[1:]) or sizes[0] != len(self.parameters):
             return None
-        return min(max(int(indexes[0]), 0), shape[0] - 1)  # as XLA clamps a dynamic slice
+        return min(max(int(indexes[0]), 0), sizes[0] - 1)  # as XLA clamps a dynamic slice
 
     def _add_row(self, stack: Var, number: int, scope: int | None = None) -> Var:
         select = partial(jax.lax.index_in_dim, index=number, keepdims=False)
@@ -364,10 +364,6 @@ def needed_operations(
 def equations_in(operations: Iterable[Operation]) -> list[JaxprEqn]:
     """Returns some `operations` without their layers."""
     return [operation.equation for operation in operations]
-
-
-def _aval(atom: Atom) -> ShapedArray:
-    return cast(ShapedArray, atom.aval)
 
 
 def _scope_of(equation: JaxprEqn) -> int | None:
@@ -535,19 +531,19 @@ def _prepares_argument(equation: JaxprEqn, bounds: _Bounds) -> bool:
     results = equation.outvars
     if not results or results[0] in bounds.dataflow.activations:
         return False
-    if all(_aval(result).size <= SMALL and not is_float(result) for result in results):
+    if all(size_of(result) <= SMALL and not is_float(result) for result in results):
         return True
     if equation.primitive.name != "slice":
         return False
-    is_one_row = _aval(results[0]).shape[0] == 1
-    return is_one_row and _aval(equation.invars[0]).shape[0] == len(bounds.ends)
+    is_one_row = shape(results[0])[0] == 1
+    return is_one_row and shape(equation.invars[0])[0] == len(bounds.ends)
 
 
 # Models with a mesh of their own ----------------------------------------------------------------
 
 
 def _mesh_of(variable: Var) -> AbstractMesh:
-    return _aval(variable).sharding.mesh
+    return cast(ShapedArray, variable.aval).sharding.mesh
 
 
 def _meshes_of_inputs(inputs: list[Var], equations: list[JaxprEqn]) -> list[AbstractMesh]:

@@ -230,11 +230,6 @@ def at(tree: Tree, index: jax.Array | int | tuple[int, ...]) -> Tree:
     return jax.tree.map(select, tree)
 
 
-def add(first: Tree | None, second: Tree) -> Tree:
-    """Returns `first` + `second`, leaf by leaf, or `second` if `first` is None."""
-    return second if first is None else jax.tree.map(jnp.add, first, second)
-
-
 def add_gradient(path: KeyPath, total: jax.Array, term: jax.Array) -> jax.Array:
     """Returns `total` with the gradient of one more microbatch. An `OVERWRITTEN` variable keeps the
     largest one, so that a scale fits all microbatches."""

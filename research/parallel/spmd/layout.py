@@ -193,14 +193,12 @@ ScanBody = Callable[[Tree, Tree], tuple[Tree, Tree]]
 """`layer(activations, row)` returns the new activations, and other results that are stacked."""
 
 
-def with_stated_sharding(
-    layer: ScanBody, usual: Callable[[jax.Array], jax.Array], may_state: bool = True
-) -> ScanBody:
+def with_stated_sharding(layer: ScanBody, usual: Callable[[jax.Array], jax.Array]) -> ScanBody:
     """Returns the body `layer` of a scan, whose carried activations get the `usual` sharding,
     unless the layer's own constraint splits them over `tensor`."""
 
     def sharded(x: Tree, row: Tree) -> tuple[Tree, Tree]:
-        if not (may_state and is_split("heads")):
+        if not is_split("heads"):
             y, others = layer(x, row)
             return jax.tree.map(usual, y), others
         traced, shapes = make_jaxpr(lambda: layer(x, row), return_shape=True)()

@@ -51,11 +51,7 @@ class Placement:
         self.jaxpr = weights.jaxpr
         self.blocks = blocks
         self.mesh = settings.mesh
-        self.rules = settings.rules
-        self.zero = settings.zero
-        self.microbatches = settings.microbatches
-        self.shard_over_context = settings.shard_over_context
-        self.has_rounds = settings.chunks > settings.stages
+        self._settings = settings
         self.derived: dict[str, Axes] = {}
         """The rules for the parameters that repeat what `shardings` has derived, if anything."""
 
@@ -64,7 +60,7 @@ class Placement:
 
         Raises UserError for a rule that fits nothing, and for a mesh axis that splits nothing.
         """
-        with sharding_over_context(self.shard_over_context):
+        with sharding_over_context(self._settings.shard_over_context):
             return self._shardings()
 
     def _shardings(self) -> list[NamedSharding]:
@@ -100,7 +96,7 @@ class Placement:
             Weight([leaf.name], leaf.shape, may_skip=number >= len(self.trained))
             for number, leaf in enumerate(self._weights)
         ]
-        rules = match_rules(self.rules, weights, STAGE_NAMES)
+        rules = match_rules(self._settings.rules, weights, STAGE_NAMES)
         return [rule and self._ruled_axes(number, rule.names) for number, rule in enumerate(rules)]
 
     def _ruled_axes(self, number: int, names: Axes) -> Axes:
@@ -141,7 +137,9 @@ class Placement:
 
     @cached_property
     def _uses(self) -> dict[Var, Use]:
-        return uses_of_inputs(self.jaxpr, self.mesh, self.zero, self.microbatches)
+        return uses_of_inputs(
+            self.jaxpr, self.mesh, self._settings.zero, self._settings.microbatches
+        )
 
     def _with_derived_axes(self, axes: list[Axes | None]) -> list[Axes | None]:
         weights = [
@@ -167,7 +165,9 @@ class Placement:
             for axis in wanted:
                 if size % math.prod(self.mesh.shape[each] for each in (*kept, axis)):
                     fix = f"make the size {size} divide over {' × '.join(wanted)}"
-                elif axis in gathered and self.zero < 3 and not gathered.issuperset(wanted):
+                elif (
+                    axis in gathered and self._settings.zero < 3 and not gathered.issuperset(wanted)
+                ):
                     fix = f"give `{axis}` a dimension of its own, or use zero=3"
                 else:
                     kept.append(axis)
@@ -212,7 +212,7 @@ class Placement:
         found = array_shardings(arrays, self.mesh, split_unnamed=True)
         if self.blocks.layers is None and self.mesh.shape["stage"] > 1:
             found = {path: over_stages(found[path], shape) for path, (shape, _) in arrays.items()}
-        elif self.has_rounds:
+        elif self._settings.chunks > self._settings.stages:
             # A stage then computes other rows of a stack than a contiguous part. To send them, XLA
             # would gather the whole stack. It exchanges parts of each layer without that.
             for path, sharding in array_shardings(as_one_layer, self.mesh, True).items():

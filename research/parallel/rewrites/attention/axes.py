@@ -15,19 +15,20 @@ from research.parallel.rewrites.attention.pattern import (
     FEATURES,
     VALUE_FEATURES,
     Attention,
+    Axis,
     Labelled,
 )
 
 
 def grouped(
-    attention: Attention, x: jax.Array, operand: Labelled, groups: Sequence[list[int]]
+    attention: Attention, x: jax.Array, axes: list[Axis], groups: Sequence[list[int]]
 ) -> jax.Array:
-    """Returns the array `x` of an `operand` with one axis for each of some `groups` of labels.
+    """Returns an array `x` that has these `axes` with one axis for each of some `groups` of labels.
 
     The groups [b], [q], [h, g], [d] turn [b, h, g, q, d] into [b, q, h·g, d]. A group whose labels
-    the operand lacks gets size 1.
+    the array lacks gets size 1.
     """
-    labels = [label for axis in operand.axes for label in axis]
+    labels = [label for axis in axes for label in axis]
     present = [[label for label in group if label in labels] for group in groups]
     x = x.reshape([_size(attention, label) for label in labels])
     x = x.transpose([labels.index(label) for group in present for label in group])
@@ -45,7 +46,7 @@ def by_pairs(
     full = jnp.broadcast_to(once, [attention.size(axis) for axis in axes])
     all_heads = attention.heads + attention.group
     groups = attention.batch, all_heads, [attention.queries], [attention.keys]
-    return grouped(attention, full, term._replace(axes=axes), groups)
+    return grouped(attention, full, axes, groups)
 
 
 def in_axes_of_output(attention: Attention, y: jax.Array, groups: Sequence[list[int]]) -> jax.Array:

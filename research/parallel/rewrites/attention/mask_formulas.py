@@ -24,6 +24,7 @@ from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, rule_of, shape
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.attention_inputs import Mask
+from research.parallel.rewrites.attention.axes import grouped
 from research.parallel.rewrites.attention.masks import (
     IN_NUMPY,
     MOVES,
@@ -189,17 +190,13 @@ def arrays_of_leaves(
 
 
 def _by_pairs(attention: Attention, array: jax.Array, axes: list[Axis]) -> jax.Array:
-    present = [label for axis in axes for label in axis]
     order = [*attention.batch, attention.queries, attention.keys]
     array = jax.lax.slice(array, [0] * array.ndim, [*map(attention.size, axes)])
-    array = array.reshape([attention.sizes[label] for label in present])
-    array = array.transpose([present.index(label) for label in order if label in present])
-    sizes = [attention.sizes[label] if label in present else 1 for label in order]
-    array = array.reshape(sizes)
-    if not {*present}.isdisjoint(attention.batch):
+    array = grouped(attention, array, axes, [[label] for label in order])
+    if any(label in attention.batch for axis in axes for label in axis):
         examples = [attention.sizes[label] for label in attention.batch]
-        array = jnp.broadcast_to(array, [*examples, *sizes[-2:]])
-    return array.reshape(-1, 1, *sizes[-2:])
+        array = jnp.broadcast_to(array, [*examples, *array.shape[-2:]])
+    return array.reshape(-1, 1, *array.shape[-2:])
 
 
 def mask_of(

@@ -543,9 +543,9 @@ def _in_terms_of_kernel(match: _Match, kernel: Kernel, is_packed: bool) -> Calla
 
     def attend(q: jax.Array, k: jax.Array, v: jax.Array, *others: jax.Array) -> jax.Array:
         # -> [batch, tokens, heads, features]
-        q = grouped(attention, q, attention.query, [*query_groups, [FEATURES]])
-        k = grouped(attention, k, attention.key, [*key_groups, [FEATURES]])
-        v = grouped(attention, v, attention.value, [*key_groups, [VALUE_FEATURES]])
+        q = grouped(attention, q, attention.query.axes, [*query_groups, [FEATURES]])
+        k = grouped(attention, k, attention.key.axes, [*key_groups, [FEATURES]])
+        v = grouped(attention, v, attention.value.axes, [*key_groups, [VALUE_FEATURES]])
         # Keep one copy of each head.
         k, v = (x.reshape(*x.shape[:2], -1, match.copies, x.shape[3])[..., 0, :] for x in (k, v))
         q, k, v = (x.astype(match.dtype) for x in (q, k, v))
