@@ -24,7 +24,7 @@ from research.base.configuration import PositiveInt
 from research.communication.collective import Collective, Exchange, Replicas, StepContext
 from research.communication.message import Message, of_leaves
 from research.errors import UserError
-from research.parallel.spmd.mesh import summable
+from research.parallel.spmd.mesh import platform
 
 
 @dataclass(frozen=True)
@@ -108,4 +108,6 @@ def _weight(context: StepContext) -> jax.Array | None:
 def _weighted(x: jax.Array, weight: jax.Array | None) -> jax.Array:
     """Returns the term that a replica adds to the sum. With weight 0 it is 0 and not 0 · x, because
     x may be infinite."""
-    return summable(x if weight is None else jnp.where(weight > 0, x, 0))
+    term = x if weight is None else jnp.where(weight > 0, x, 0)
+    # A CPU sends bfloat16 as float32 anyway, so its mean is rounded only once.
+    return term.astype(jnp.float32) if term.dtype == jnp.bfloat16 and platform() == "cpu" else term

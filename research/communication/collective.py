@@ -33,7 +33,6 @@ from research.base import Tree
 from research.communication.message import Message
 from research.models.parameters import Describe, without_model
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
-from research.parallel.spmd.mesh import summable
 
 DEVICE, LOCAL_REPLICA = "replica", "local_replica"
 SPLIT = P(DEVICE)
@@ -155,8 +154,6 @@ class Replicas:
         if self.devices == 1 or (groups is not None and len(groups[0]) == 1):
             return x
         psum = partial(jax.lax.psum, axis_name=DEVICE, axis_index_groups=groups)
-        if jnp.result_type(x) == jnp.bfloat16:
-            return _on_shards(psum, summable(x), spec).astype(x.dtype)
         return _on_shards(psum, x, spec)
 
     def _shift_devices(self, x: jax.Array, by: int, spec: P | None) -> jax.Array:

@@ -18,7 +18,7 @@ from research.models.kernels.elementwise import scale_rows
 from research.parallel.kernels.expert_exchange import AXIS, dispatch
 from research.parallel.kernels.grouped_matmul import Choice, grouped
 from research.parallel.spmd.layout import axes_of_spec, partition_spec
-from research.parallel.spmd.mesh import platform, summable
+from research.parallel.spmd.mesh import platform
 
 Weights = dict[str, jax.Array]  # up, gate (if any): [expert, width, hidden]; down: transposed
 Activation = Callable[[jax.Array, jax.Array | None], jax.Array]
@@ -61,14 +61,10 @@ def mix(
     if not manual:
         return body(*arguments)
     expert_axis, _, hidden_axis = weight_specs["up"]
-    # The gradients of replicated arrays are summed over devices: those of weights over the axes of
-    # the batch, those of tokens over `tensor`.
-    converted = jax.tree.map(summable, arguments)
 
-    def local(numbers: jax.Array, *converted: Any) -> jax.Array:
-        originals = jax.tree.map(lambda x, like: x.astype(like.dtype), converted, arguments)
-        mixed = body(*originals, device=numbers[0])
-        return jax.lax.psum(summable(mixed), hidden_axis).astype(x.dtype) if hidden_axis else mixed
+    def local(numbers: jax.Array, *arguments: Any) -> jax.Array:
+        mixed = body(*arguments, device=numbers[0])
+        return jax.lax.psum(mixed, hidden_axis).astype(x.dtype) if hidden_axis else mixed
 
     return jax.shard_map(
         local,
@@ -76,4 +72,4 @@ def mix(
         out_specs=token_spec,
         axis_names=manual,
         check_vma=False,
-    )(jnp.arange(mesh.shape[AXIS], dtype=jnp.int32), *converted)
+    )(jnp.arange(mesh.shape[AXIS], dtype=jnp.int32), *arguments)

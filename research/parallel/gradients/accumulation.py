@@ -32,7 +32,6 @@ from research.parallel.spmd.layout import (
     into_microbatches,
     sharding_over_context,
 )
-from research.parallel.spmd.mesh import sum_of_devices, summable
 
 Objective = Callable[[Tree, Batch], tuple[jax.Array, Tree]]
 """`objective(parameters, batch)` returns the sum to differentiate, and a report of further sums."""
@@ -68,7 +67,7 @@ def accumulated_gradient(
     def of_device(*arguments: Tree) -> Tree:
         gradients, report = over_microbatches(*arguments)
         sums, rows = sums_and_rows(report)
-        add = bucketed_sum if in_bucket else sum_of_devices
+        add = bucketed_sum if in_bucket else jax.lax.psum
         return add((gradients, sums), "data"), rows
 
     if not by_device:
@@ -95,7 +94,7 @@ def bucketed_sum(tree: Tree, axis: str) -> Tree:
     summed = iter(unravel(jax.lax.psum(bucket, axis)))
     pairs = zip(leaves, is_small, strict=True)
     return jax.tree.unflatten(
-        structure, [next(summed) if small else sum_of_devices(x, axis) for x, small in pairs]
+        structure, [next(summed) if small else jax.lax.psum(x, axis) for x, small in pairs]
     )
 
 
@@ -184,11 +183,11 @@ def _scattered_sum(
 
     def add(local: jax.Array) -> jax.Array:
         if "fsdp" not in spec:
-            return sum_of_devices(local[0], axes)
+            return jax.lax.psum(local[0], axes)
         part = jax.lax.psum_scatter(
-            summable(local[0]), "fsdp", scatter_dimension=spec.index("fsdp"), tiled=True
+            local[0], "fsdp", scatter_dimension=spec.index("fsdp"), tiled=True
         )
-        return jax.lax.psum(part, axes[:-1]).astype(local.dtype)
+        return jax.lax.psum(part, axes[:-1])
 
     whole = P(axes, *(None if entry == "fsdp" else entry for entry in spec))
     free = {*jax.sharding.get_abstract_mesh().auto_axes}

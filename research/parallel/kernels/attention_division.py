@@ -38,7 +38,7 @@ from research.parallel.kernels.attention_inputs import (
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.sharded_attention import attend_locally, padded
 from research.parallel.spmd.layout import num_parts
-from research.parallel.spmd.mesh import platform, summable
+from research.parallel.spmd.mesh import platform
 
 AXIS = "context"
 TILE = 128
@@ -385,9 +385,9 @@ def _gathered(division: Division, operands: Operands) -> list[jax.Array]:
     message, because XLA lets only one collective of a kind overlap with a kernel."""
     _, key, value = operands
     groups = division.grid.T.tolist() if division.head_groups > 1 else None
-    both = summable(jnp.concatenate([key, value], axis=3))
+    both = jnp.concatenate([key, value], axis=3)
     whole = jax.lax.all_gather(both, AXIS, axis_index_groups=groups, axis=1, tiled=True)
-    return jnp.split(whole.astype(key.dtype), [key.shape[3]], axis=3)
+    return jnp.split(whole, [key.shape[3]], axis=3)
 
 
 def _rounded_up(count: int, multiple: int) -> int:

@@ -48,7 +48,6 @@ from research.parallel.spmd.layout import (
     constrain_only,
     partition_spec,
 )
-from research.parallel.spmd.mesh import summable
 
 
 def take_rows(table: jax.Array, indexes: jax.Array) -> jax.Array:
@@ -102,23 +101,19 @@ def _split(table: jax.Array, indexes: jax.Array, mesh: AbstractMesh) -> _Split:
 
 @partial(jax.custom_vjp, nondiff_argnums=(2,))
 def _take(table: jax.Array, indexes: jax.Array, split: _Split) -> jax.Array:
-    dtype = table.dtype
-    table = summable(table)
-
     def local(part: jax.Array, table: jax.Array, indexes: jax.Array) -> jax.Array:
         row, is_local = _local_row(part, table.shape[0], indexes)
         embeddings = jnp.take(table, jnp.where(is_local, row, 0), axis=0)
         return jax.lax.psum(jnp.where(is_local[..., None], embeddings, 0), split.rows)
 
     rows = P(split.rows or None)
-    embeddings = jax.shard_map(
+    return jax.shard_map(
         local,
         in_specs=(rows, rows, split.tokens),
         out_specs=P(*split.tokens, None),
         axis_names={*split.rows, *split.batch},
         check_vma=False,
     )(_part_numbers(split), table, indexes)
-    return embeddings.astype(dtype)
 
 
 def _forward(
@@ -142,10 +137,10 @@ def _backward(
         sums = sums.at[jnp.where(is_local, row, height)].add(
             gradient.astype(sums.dtype), mode="drop"
         )
-        sums = summable(sums.astype(table.dtype))
+        sums = sums.astype(table.dtype)
         for axis in split.features:
             sums = jax.lax.psum_scatter(sums, axis, scatter_dimension=1, tiled=True)
-        sums = jax.lax.psum(sums, reduced).astype(table.dtype)
+        sums = jax.lax.psum(sums, reduced)
         # Without the barrier, XLA for TPUs fails when it moves a scattered sum out of a loop.
         return jax.lax.optimization_barrier(sums) if split.features else sums
 

@@ -26,7 +26,6 @@ from research.parallel.spmd.layout import (
     num_parts,
     partition_spec,
 )
-from research.parallel.spmd.mesh import summable
 
 PARTS = ("batch", "sequence")
 """The logical axes of the two dimensions of parts."""
@@ -77,7 +76,7 @@ def _sum_over_parts(gradients: jax.Array) -> jax.Array:
         out_specs=jax.P(scattered or None, parts[3]),
         axis_names={*axes_of_spec(parts)},
         check_vma=False,
-    )(summable(gradients)).astype(gradients.dtype)
+    )(gradients)
 
 
 # The logit of a label -----------------------------------------------------------------------------
@@ -109,7 +108,7 @@ def has_one_label_each(lookup: JaxprEqn) -> bool:
 def entries_at_labels(gather: JaxprEqn, logits: jax.Array, labels: jax.Array) -> jax.Array:
     """Returns the result of a `gather` that `has_one_label_each`, in the shape of the tokens."""
     is_chosen, is_in_range = _mask_of_labels(gather, logits, labels)
-    entries = summable(jnp.where(is_chosen, logits, 0)).sum(-1).astype(logits.dtype)
+    entries = jnp.where(is_chosen, logits, 0).sum(-1)
     return as_gathered(gather, entries, is_in_range)
 
 

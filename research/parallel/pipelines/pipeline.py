@@ -20,7 +20,6 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.jaxprs.widening import wide_dtype
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.spmd.layout import constrain, from_microbatches, into_microbatches, is_split
-from research.parallel.spmd.mesh import sum_of_devices
 from research.parallel.spmd.sequence_parallel import TOKENS, can_split
 
 Batch = dict[str, jax.Array]
@@ -338,8 +337,8 @@ def on_stages(
         sums, rows = sums_and_rows(reports)  # [microbatches, rows, ...], or zeros on other stages
         rows = jax.lax.psum(jax.tree.map(from_microbatches, rows), "stage")
         gradients = Gradients(
-            sum_of_devices(gradients.layers, data_axes),
-            sum_of_devices(gradients.shared, ("stage", *data_axes)),
+            jax.lax.psum(gradients.layers, data_axes),
+            jax.lax.psum(gradients.shared, ("stage", *data_axes)),
         )
         return gradients, (jax.lax.psum(sums, ("stage", *data_axes)), rows)
 

@@ -2,10 +2,6 @@
 
 Axes are ordered from the slowest connections (first) to the fastest (last). So the kinds of
 parallelism that communicate most use devices that are close to each other.
-
-`summable` prepares an array for a sum over devices inside a `shard_map`. XLA's CPU backend cannot
-sum bfloat16 over devices. Usually it converts to float32 first, but inside a `shard_map` over only
-some of the mesh's axes it crashes. So the conversion is made here.
 """
 
 import math
@@ -16,12 +12,10 @@ from dataclasses import asdict, dataclass
 from typing import Annotated
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.experimental import mesh_utils
 from jax.sharding import AbstractMesh, AxisType, Mesh, use_abstract_mesh
 
-from research.base import Tree
 from research.base.configuration import COUNTABLE, Range, check, normalized
 from research.base.spelling import has_arguments
 from research.errors import UserError, is_interactive
@@ -289,23 +283,6 @@ def describe(mesh: Mesh | AbstractMesh) -> str:
     """Returns a short description of the mesh, for example `data 2 × tensor 4`."""
     split = [f"{axis} {size}" for axis, size in mesh.shape.items() if size > 1]
     return " × ".join(split) or "1 device"
-
-
-def summable(array: jax.Array) -> jax.Array:
-    """Returns `array` in a type that every backend can sum over devices."""
-    if array.dtype == jnp.bfloat16 and platform() == "cpu":
-        return array.astype(jnp.float32)
-    return array
-
-
-def sum_of_devices(tree: Tree, axes: str | tuple[str, ...]) -> Tree:
-    """Returns `psum(tree, axes)` on every backend."""
-    sums = jax.lax.psum(jax.tree.map(summable, tree), axes)
-
-    def in_original_dtype(total: jax.Array, term: jax.Array) -> jax.Array:
-        return total.astype(term.dtype) if term.dtype == jnp.bfloat16 else total
-
-    return jax.tree.map(in_original_dtype, sums, tree)
 
 
 @contextmanager

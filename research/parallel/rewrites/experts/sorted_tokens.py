@@ -32,7 +32,6 @@ from research.parallel.kernels.grouped_matmul import grouped, obstacle_to_kernel
 from research.parallel.rewrites.experts.by_row import call_by_row
 from research.parallel.rewrites.experts.pattern import Mixture, is_ragged, match_mixture
 from research.parallel.spmd.layout import num_parts, partition_spec
-from research.parallel.spmd.mesh import summable
 
 REPLACED = "experts with a sort on each device"
 SORTS_ALL = (
@@ -148,10 +147,7 @@ def _mix(mixture: Mixture, experts: jax.Array, *inputs: jax.Array) -> jax.Array:
     tokens, matrices, others = ([next(remaining) for _ in group] for group in mixture.inputs)
     arguments = experts, [x.reshape(len(x), -1) for x in tokens], [matrices, others]
 
-    def on_device(device: jax.Array, *converted: Tree) -> jax.Array:
-        # The arrays may have entered the `shard_map` in a wider dtype: see `summable`.
-        originals = jax.tree.map(lambda x, like: x.astype(like.dtype), converted, arguments)
-        experts, tokens, weights = originals
+    def on_device(device: jax.Array, experts: jax.Array, tokens: Tree, weights: Tree) -> jax.Array:
         own_matrices, _ = weights
         num_devices = num_experts // len(own_matrices[0])
         experts = experts[:, None]  # each row is a token with one choice
@@ -179,7 +175,7 @@ def _mix(mixture: Mixture, experts: jax.Array, *inputs: jax.Array) -> jax.Array:
         axis_names=manual,
         check_vma=False,
     )
-    return mapped(devices, *jax.tree.map(summable, arguments)).reshape(result_shape)
+    return mapped(devices, *arguments).reshape(result_shape)
 
 
 def _apply_experts(mixture: Mixture, rows: Tree, weights: Tree, sizes: jax.Array) -> jax.Array:
@@ -211,15 +207,12 @@ def _multiply(is_second: bool, sizes: jax.Array, rows: jax.Array, weights: jax.A
     """Multiplies each row by its expert. `tensor` splits the columns of the first matrices, and
     the rows of the second ones, as in Megatron."""
     mesh = jax.sharding.get_abstract_mesh()
-    dtype = rows.dtype
 
     def on_device(
         rows: jax.Array, weights: jax.Array, sizes: jax.Array, summed_axis: str | None = None
     ) -> jax.Array:
-        rows = rows.astype(dtype)
-        weights = weights.astype(dtype)
         y = grouped(rows, weights, sizes, "xla" if obstacle_to_kernel(weights) else "auto")
-        return jax.lax.psum(summable(y), summed_axis).astype(dtype) if summed_axis else y
+        return jax.lax.psum(y, summed_axis) if summed_axis else y
 
     if not mesh.auto_axes or mesh.size == 1:
         return on_device(rows, weights, sizes)
@@ -231,4 +224,4 @@ def _multiply(is_second: bool, sizes: jax.Array, rows: jax.Array, weights: jax.A
         out_specs=jax.P(None, of_outputs),
         axis_names={*mesh.auto_axes},
         check_vma=False,
-    )(summable(rows), summable(weights), sizes)
+    )(rows, weights, sizes)
