@@ -42,8 +42,12 @@ from research.parallel.kernels.sharded_head import (
     entries_at_labels,
     has_one_label_each,
 )
-from research.parallel.spmd.layout import axes_of_dimension, axes_of_spec, partition_spec
-from research.parallel.spmd.mesh import summable
+from research.parallel.spmd.layout import (
+    axes_of_dimension,
+    axes_of_spec,
+    constrain_only,
+    partition_spec,
+)
 
 
 def take_rows(table: jax.Array, indexes: jax.Array) -> jax.Array:
@@ -97,23 +101,19 @@ def _split(table: jax.Array, indexes: jax.Array, mesh: AbstractMesh) -> _Split:
 
 @partial(jax.custom_vjp, nondiff_argnums=(2,))
 def _take(table: jax.Array, indexes: jax.Array, split: _Split) -> jax.Array:
-    dtype = table.dtype
-    table = summable(table)
-
     def local(part: jax.Array, table: jax.Array, indexes: jax.Array) -> jax.Array:
         row, is_local = _local_row(part, table.shape[0], indexes)
         embeddings = jnp.take(table, jnp.where(is_local, row, 0), axis=0)
         return jax.lax.psum(jnp.where(is_local[..., None], embeddings, 0), split.rows)
 
     rows = P(split.rows or None)
-    embeddings = jax.shard_map(
+    return jax.shard_map(
         local,
         in_specs=(rows, rows, split.tokens),
         out_specs=P(*split.tokens, None),
         axis_names={*split.rows, *split.batch},
         check_vma=False,
     )(_part_numbers(split), table, indexes)
-    return embeddings.astype(dtype)
 
 
 def _forward(
@@ -137,10 +137,10 @@ def _backward(
         sums = sums.at[jnp.where(is_local, row, height)].add(
             gradient.astype(sums.dtype), mode="drop"
         )
-        sums = summable(sums.astype(table.dtype))
+        sums = sums.astype(table.dtype)
         for axis in split.features:
             sums = jax.lax.psum_scatter(sums, axis, scatter_dimension=1, tiled=True)
-        sums = jax.lax.psum(sums, reduced).astype(table.dtype)
+        sums = jax.lax.psum(sums, reduced)
         # Without the barrier, XLA for TPUs fails when it moves a scattered sum out of a loop.
         return jax.lax.optimization_barrier(sums) if split.features else sums
 
@@ -242,10 +242,9 @@ def _with_whole_table(equation: JaxprEqn) -> list[JaxprEqn]:
 
     def constraint(array: Atom, is_whole: Callable[[int], bool]) -> JaxprEqn:
         """Returns a constraint for the type of `array`. The caller connects it."""
-        dimensions = range(len(shape(array)))
-        spec = P(*(None if is_whole(dimension) else P.UNCONSTRAINED for dimension in dimensions))
+        whole = dict.fromkeys(filter(is_whole, range(len(shape(array)))), ())
         with jax_internals.context_of(equation):
-            traced = make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, spec))(array.aval)
+            traced = make_jaxpr(partial(constrain_only, names=whole))(array.aval)
         return traced.eqns[0]
 
     # Dimensions of examples may stay split: no index points along them.

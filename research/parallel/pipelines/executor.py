@@ -46,7 +46,6 @@ from research.parallel.pipelines.pipeline import (
     StageContext,
     StagedModel,
     Sums,
-    add,
     add_gradient,
     as_activations,
     as_shares,
@@ -61,7 +60,7 @@ from research.parallel.pipelines.pipeline import (
     zeros,
 )
 from research.parallel.pipelines.ticks import EXAMPLE, Route, Task, Ticks
-from research.parallel.spmd.layout import is_split, partition_spec
+from research.parallel.spmd.layout import constrain_only, is_split
 from research.parallel.spmd.mesh import has_global_barriers, platform
 
 OF_LAYERS = "forward", "backward", "weights"
@@ -387,8 +386,9 @@ class _Stage:
         """Adds the report of a pass."""
         totals, stacks = sums_and_rows(carry.reports[name])
         terms, rows = sums_and_rows(zero_unless(task.is_busy, sums.report))
-        rows = add(at(stacks, task.microbatch), rows)
-        report = with_rows(add(totals, terms), _stored(stacks, rows, task.microbatch))
+        rows = jax.tree.map(jnp.add, at(stacks, task.microbatch), rows)
+        totals = jax.tree.map(jnp.add, totals, terms)
+        report = with_rows(totals, _stored(stacks, rows, task.microbatch))
         return carry._replace(reports=carry.reports | {name: report})
 
     def _added(self, carry: Carry, task: Task, layers: Tree, shared: Tree) -> Carry:
@@ -543,10 +543,7 @@ def _split_by_rows(array: jax.Array, activations: Tree) -> jax.Array:
     shapes = [x.shape for x in jax.tree.leaves(activations) if x.ndim > 1]
     if array.shape[1:] not in shapes or not is_split("batch"):
         return array
-    mesh = jax.sharding.get_abstract_mesh()
-    free = [jax.P.UNCONSTRAINED] * (array.ndim - 2)
-    rows = partition_spec((None, "batch"), array.shape[:2], mesh, strict=False)
-    return jax.lax.with_sharding_constraint(array, jax.P(*rows, *free))
+    return constrain_only(array, {0: (), 1: "batch"})
 
 
 def _resharded(x: Tree, before: Callable[[Tree], Tree], after: Callable[[Tree], Tree]) -> Tree:
