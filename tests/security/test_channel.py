@@ -8,8 +8,13 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from research.deployment.elastic import channel as channel_module
 from research.deployment.elastic.channel import (
@@ -94,11 +99,10 @@ def test_a_client_that_is_refused_after_its_handshake_closes_its_socket() -> Non
                 pass
 
 
-def test_a_client_without_a_certificate_is_refused(
+def test_a_client_without_a_key_is_refused(
     listener: Listener,
     accepted: queue.SimpleQueue,  # type: ignore[type-arg]
 ) -> None:
-    """The client's own handshake succeeds before the server looks at its certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with (
@@ -152,7 +156,20 @@ def test_idle_connections_keep_nobody_out(
             link.close()
 
 
-def test_one_secret_gives_one_certificate() -> None:
-    first, second = (channel_module._key_and_certificate(SECRET) for _ in range(2))
-    assert first == second
-    assert first != channel_module._key_and_certificate(bytes(32))
+def test_a_client_believes_no_certificate(tmp_path: Path) -> None:
+    """TLS lets a server that lacks the key show a certificate instead."""
+    key = Ed25519PrivateKey.generate()
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "reigen")])
+    valid = datetime(2000, 1, 1), datetime(9999, 1, 1)
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, *valid).sign(key, None)
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    (tmp_path / "both.pem").write_bytes(private + certificate.public_bytes(Encoding.PEM))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "both.pem")
+
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        client = pool.submit(Credentials(SECRET).connect, server.getsockname())
+        link = server.accept()[0]
+        with pytest.raises(OSError), context.wrap_socket(link, server_side=True) as wrapped:
+            accept(wrapped)
+        assert isinstance(client.exception(), ssl.SSLCertVerificationError)

@@ -1,9 +1,8 @@
 """Authenticated and encrypted connections between the hosts of a launch.
 
-They use TLS 1.3 with a single certificate, which every host derives from the launch's secret. Each
-side proves that it has the certificate's key, and accepts no other certificate. So whoever does not
-know the secret can neither connect nor pretend to be a host, and cannot read, change or repeat what
-is sent.
+They use TLS 1.3 with a pre-shared key, which every host derives from the launch's secret. Each side
+proves that it has this key, and accepts no certificate. So whoever does not know the secret can
+neither connect nor pretend to be a host, and cannot read, change or repeat what is sent.
 
 A stranger can still open connections. `Listener` therefore limits the number and the time of
 handshakes. Nothing that a stranger sends reaches our own code before the handshake has succeeded.
@@ -14,7 +13,7 @@ environment or from a file that only its owner may read.
 """
 
 import contextlib
-import datetime
+import hmac
 import os
 import re
 import secrets
@@ -22,17 +21,11 @@ import select
 import socket
 import ssl
 import stat
-import tempfile
 import threading
 import time
 from collections.abc import Callable, MutableMapping
 from pathlib import Path
 from typing import Any
-
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from research.errors import UserError
 
@@ -100,12 +93,18 @@ CHUNK = 2**20
 
 
 class Credentials:
-    """The key and the certificate of a launch, as TLS needs them."""
+    """The key of a launch, as TLS needs it."""
 
     def __init__(self, secret: bytes):
-        key, certificate = _key_and_certificate(secret)
-        self._server = _context(ssl.PROTOCOL_TLS_SERVER, key, certificate)
-        self._client = _context(ssl.PROTOCOL_TLS_CLIENT, key, certificate)
+        key = hmac.digest(secret, b"reigen elastic launch, key of TLS", "sha256")
+        self._server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._server.set_psk_server_callback(lambda identity: key)
+        # The client requires a valid certificate from a server without the key, and trusts none.
+        self._client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._client.check_hostname = False
+        self._client.set_psk_client_callback(lambda hint: ("reigen", key))
+        for context in (self._server, self._client):
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
 
     def connect(self, address: tuple[str, int], timeout: float = HANDSHAKE_SECONDS) -> "Channel":
         """Returns a connection to another host. Raises OSError if the host does not answer, or does
@@ -129,7 +128,7 @@ class Credentials:
 
 CONFIRMED = b"+"
 """First byte from a server. With TLS 1.3, a client finishes its handshake before the server has
-checked the client's certificate. Only this byte tells the client that it was accepted."""
+checked its last message. Only this byte tells the client that it was accepted."""
 
 
 def accept(link: ssl.SSLSocket) -> "Channel":
@@ -280,53 +279,3 @@ class Listener:
             with self._lock:
                 self._handshakes.pop(link, None)
         self._serve_channel(channel)
-
-
-def _key_and_certificate(secret: bytes) -> tuple[bytes, bytes]:
-    """Returns the key and the certificate that follow from the secret, in PEM. They are the same on
-    every host, because Ed25519 signs without random numbers."""
-    derive = HKDF(hashes.SHA256(), 32, salt=None, info=b"reigen elastic launch, key of TLS")
-    key = Ed25519PrivateKey.from_private_bytes(derive.derive(secret))
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "reigen")])
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(1)
-        # The secret limits the time, so the hosts' clocks do not matter.
-        .not_valid_before(datetime.datetime(2000, 1, 1))
-        .not_valid_after(datetime.datetime(9999, 12, 31))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .sign(key, algorithm=None)
-    )
-    form = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    return (
-        key.private_bytes(serialization.Encoding.PEM, *form),
-        certificate.public_bytes(serialization.Encoding.PEM),
-    )
-
-
-def _context(protocol: int, key: bytes, certificate: bytes) -> ssl.SSLContext:
-    """Returns a TLS context that shows the certificate, and accepts only the same one."""
-    context = ssl.SSLContext(protocol)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # every host has the same certificate
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.load_verify_locations(cadata=certificate.decode())
-    # Python can load a key from a file only. This one is in memory where the system allows it.
-    if hasattr(os, "memfd_create"):
-        number = os.memfd_create("reigen")
-        path, remove = f"/proc/self/fd/{number}", False
-    else:
-        number, path = tempfile.mkstemp()
-        remove = True
-    with os.fdopen(number, "wb") as file:
-        try:
-            file.write(key + certificate)
-            file.flush()
-            context.load_cert_chain(path)
-        finally:
-            if remove:
-                os.unlink(path)
-    return context
