@@ -26,7 +26,7 @@ from research.parallel.library.choice.timing import (
     Times,
     describe_times,
     remembered,
-    time_plans,
+    time_steps,
 )
 from research.parallel.library.losses.trees import ARRAYS
 from research.parallel.library.meshes import as_mesh
@@ -218,7 +218,7 @@ def _times(problem: Problem, choice: Choice, devices: Sequence[jax.Device], batc
         else:
             starts[estimate.plan] = partial(trial.start, batch)
     with silenced():
-        return time_plans(starts)
+        return time_steps(starts)
 
 
 def _question(problem: Problem, choice: Choice) -> list[object]:

@@ -24,7 +24,7 @@ from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Plan
 from research.parallel.library.choice.ranking import Estimate
-from research.parallel.library.choice.timing import TIMED, describe_times, time_plans
+from research.parallel.library.choice.timing import TIMED, describe_times, time_steps
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.runs.planning.problem import (
     defaults_of,
@@ -185,15 +185,15 @@ class _Search:
             log(f"compiling {self.options(plan)}, as one of at most {TIMED} plans to time")
             setup = self.setup(plan)
             if self.fits(plan):
-                _start(setup)
+                start_trial(setup)
             return setup
 
         built = self._choice.built(build, self._choice.shortlist(TIMED))
         plans = [estimate.plan for estimate, _ in built if self.fits(estimate.plan)]
-        return time_plans({plan: partial(_start, self.setup(plan)) for plan in plans})
+        return time_steps({plan: partial(start_trial, self.setup(plan)) for plan in plans})
 
 
-def _start(setup: RunSetup) -> Callable[[], object]:
+def start_trial(setup: RunSetup) -> Callable[[], object]:
     """Returns a function that takes a step with the first batch. It does not change the run."""
     training = setup.training
     with jax.set_mesh(setup.mesh), closing(training.feed(0)) as feed:  # type: ignore[type-var]

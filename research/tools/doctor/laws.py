@@ -7,8 +7,6 @@ partitioning  random operations of one kind on the devices of a process, with on
 time          a data-parallel step of GPT-2 in bfloat16, with our estimate
 """
 
-import statistics
-import time
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -25,9 +23,10 @@ from research.models import MLPConfig, TransformerConfig
 from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.step_time import step_time
 from research.parallel.layer_stacks.rows import LayerOrder, rows_of
+from research.parallel.library.choice.timing import time_steps
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.run_folder.storage.arrays.translation import leaf_name
-from research.runs.preparation.autotune import time_steps
+from research.runs.preparation.chosen_plan import start_trial
 from research.runs.preparation.setup import RunSetup
 from research.tools.checks.laws import compare, compare_resumed
 from research.tools.checks.trial import Steps, first_steps
@@ -156,8 +155,7 @@ def _timed() -> dict[str, Any]:
         experiment, model = Experiment(gpt2, text, run=RunConfig(compilation_cache=False)), "GPT-2"
     setup = random_setup(experiment)
     mesh, training, gpu = setup.mesh, setup.training, hardware_of(jax.devices()[0].device_kind)
-    with jax.set_mesh(mesh):
-        times = time_steps({model: training.compile()}, setup, time.perf_counter)[model]
+    times = time_steps({model: partial(start_trial, setup)})
     estimate = gpu and step_time(parse(training.program_text()), mesh.shape, gpu).total
-    seconds = {"seconds": statistics.median(times), "estimated_seconds": estimate}
+    seconds = {"seconds": times[model], "estimated_seconds": estimate}
     return {"mesh": describe(mesh), "model": model, **seconds}

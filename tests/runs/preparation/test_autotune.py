@@ -23,8 +23,9 @@ from research.experiment import (
     TableConfig,
 )
 from research.hosts.launcher.launch import launch
+from research.parallel.library.choice import timing
 from research.runs.planning.inspect import inspect_experiment
-from research.runs.preparation.autotune import ROUNDS, autotune, repetitions
+from research.runs.preparation.autotune import autotune
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.setup import RunSetup
 from research.runs.train import resume, train
@@ -42,44 +43,38 @@ def experiment(schedule: Any, replicas: int = 16) -> Experiment:
     )
 
 
-def clock_of(durations: Iterable[float]) -> Callable[[], float]:
-    """Returns a clock that lets successive steps take these `durations`."""
-    times = itertools.chain.from_iterable((0.0, seconds) for seconds in durations)
-    return lambda: next(times)
-
-
-def choose(scan: list[float], vmap: list[float]) -> tuple[RunSetup, list[str]]:
-    """Returns the run with the chosen schedule, and the printed lines.
-
-    `scan` and `vmap` are the durations of the timed steps. The warm-up steps before them take 5 and
-    7 seconds, which must not count.
-    """
+def choose(
+    setup: RunSetup, durations: Iterable[float], monkeypatch: pytest.MonkeyPatch
+) -> tuple[RunSetup, list[str]]:
+    """Returns the chosen run and the printed lines, if the turns take these `durations`."""
     lines: list[str] = []
-    durations = [5.0, 7.0, *itertools.chain.from_iterable(zip(scan, vmap, strict=True))]
-    return autotune(prepare(experiment("auto")), lines.append, clock_of(durations)), lines
+    remaining = iter(durations)
+    monkeypatch.setattr(timing, "_turn", lambda start: [next(remaining)])
+    return autotune(setup, lines.append), lines
 
 
 @pytest.mark.exhaustive
-def test_the_schedule_with_the_lower_median_is_used() -> None:
-    slow, fast = [0.03] * ROUNDS, [0.02] * ROUNDS
+def test_the_schedule_with_the_lower_median_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    slow, fast = [0.03] * timing.ROUNDS, [0.02] * timing.ROUNDS
     disturbed = [*fast[:-1], 9.0]  # another program slowed down one step
     cases = (slow, fast, "vmap"), (disturbed, slow, "scan"), (fast, fast, "scan")
     for scan, vmap, schedule in cases:
-        chosen, (line,) = choose(scan, vmap)
+        in_turns = itertools.chain.from_iterable(zip(scan, vmap, strict=True))
+        chosen, (line,) = choose(prepare(experiment("auto")), in_turns, monkeypatch)
         assert chosen.experiment.algorithm.schedule == schedule
-        assert f"scan {1e3 * scan[0]:.1f} ms, vmap {1e3 * vmap[0]:.1f} ms" in line
+        assert f"scan {1e3 * scan[0]:.1f} ms" in line and f"vmap {1e3 * vmap[0]:.1f} ms" in line
         assert line.endswith(f"using --algorithm.schedule {schedule}")
-        step: Any = chosen.training.compile()
+        with jax.set_mesh(chosen.mesh):
+            step: Any = chosen.training.compile()
         assert (" while(" in step.as_text()) == (schedule == "scan")  # the loop over replicas
 
 
 @pytest.mark.exhaustive
-def test_scan_is_used_if_vmap_does_not_fit_into_memory() -> None:
+def test_scan_is_used_if_vmap_does_not_fit_into_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     def full() -> float:
         raise jax.errors.JaxRuntimeError("RESOURCE_EXHAUSTED: Out of memory allocating 9 bytes")
 
-    lines: list[str] = []
-    chosen = autotune(prepare(experiment("auto")), lines.append, full)
+    chosen, lines = choose(prepare(experiment("auto")), iter(full, None), monkeypatch)
     assert chosen.experiment.algorithm.schedule == "scan"
     assert "vmap does not fit into memory" in lines[0]
 
@@ -102,11 +97,10 @@ def rounds(clients_per_round: int = 96) -> Experiment:
     [((1, 2, 3), "scan", None), ((2, 1, 3), "chunk", 6), ((3, 2, 1), "vmap", None)],
 )
 def test_the_fastest_of_three_schedules_for_clients_is_used(
-    times: tuple[int, ...], schedule: str, width: int | None
+    times: tuple[int, ...], schedule: str, width: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A device has 12 clients, and the schedule chunk computes groups of 6."""
-    lines: list[str] = []
-    chosen = autotune(prepare(rounds()), lines.append, clock_of(itertools.cycle(times)))
+    chosen, lines = choose(prepare(rounds()), itertools.cycle(times), monkeypatch)
     algorithm: Any = chosen.experiment.algorithm
     assert (algorithm.schedule, algorithm.width) == (schedule, width)
     assert f"chunk --algorithm.width 6 {1e3 * times[1]:.1f} ms" in lines[0]
@@ -114,19 +108,18 @@ def test_the_fastest_of_three_schedules_for_clients_is_used(
     assert lines[0].endswith(f"using --algorithm.schedule {words}")
 
 
-def test_long_rounds_are_timed_fewer_times() -> None:
-    assert [repetitions(seconds) for seconds in (0.0, 10.0, 25.0, 1000.0)] == [ROUNDS, ROUNDS, 2, 1]
+def test_long_steps_are_timed_fewer_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    durations = iter([40.0, 30.0])  # there is none for a second round
+    monkeypatch.setattr(timing, "_turn", lambda start: [next(durations)])
+    assert [*timing.time_steps({"scan": None, "vmap": None})] == ["vmap", "scan"]
 
 
 def test_nothing_is_measured_without_a_choice() -> None:
-    def broken() -> float:
-        raise AssertionError("the clock was read")
-
     for schedule, replicas in (("auto", 8), ("vmap", 16)):  # one replica per device; fixed schedule
         setup = prepare(experiment(schedule, replicas))
-        assert autotune(setup, print, broken) is setup
+        assert autotune(setup, print) is setup
     setup = prepare(rounds(clients_per_round=8))  # one client per device
-    assert autotune(setup, print, broken) is setup
+    assert autotune(setup, print) is setup
 
 
 @pytest.mark.exhaustive
@@ -161,6 +154,7 @@ from research.hosts.group import processes
 processes.initialize(cpu_devices=1)
 from research.experiment import *
 from research.algorithms import LocalSGD
+from research.parallel.library.choice import timing
 from research.runs.preparation.autotune import autotune
 from research.runs.preparation.prepare import prepare
 
@@ -172,8 +166,8 @@ experiment = Experiment(
     algorithm=LocalSGD(replicas=4, schedule="auto"),
 )
 durations = itertools.cycle([2.0, 1.0] if index == 0 else [1.0, 2.0])  # scan, vmap
-times = itertools.chain.from_iterable((0.0, seconds) for seconds in durations)
-chosen = autotune(prepare(experiment), print, lambda: next(times))
+timing._turn = lambda start: [next(durations)]
+chosen = autotune(prepare(experiment), print)
 (pathlib.Path(sys.argv[1]) / f"schedule-{index}").write_text(chosen.experiment.algorithm.schedule)
 """
 

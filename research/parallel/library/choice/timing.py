@@ -1,4 +1,4 @@
-"""Times the best few plans on the real devices. A stopwatch needs none of our rates.
+"""Times the best few plans or schedules on the real devices, without any of our rates.
 
 Times vary, but all processes need the same plan, and so does an exact resume. So process 0 decides,
 and a choice of `research.shard` is stored in the cache folder.
@@ -23,6 +23,8 @@ TIMED = 6
 """Number of plans that are timed."""
 ROUNDS = 3
 """How often each plan has a turn. A machine's speed drifts, and that must not favor one plan."""
+MAX_SECONDS = 60.0
+"""Time after which no further round begins."""
 SECONDS_OF_TURN = 1.0
 MOST_STEPS = 20
 """Number of timed steps in a turn, which has at least one."""
@@ -33,15 +35,18 @@ Times = dict[Plan, float]
 """The seconds of a step, the fastest plan first."""
 
 
-def time_plans(starts: Mapping[Plan, Start]) -> Times:
-    """Returns the median times that process 0 has measured. All processes must call it."""
-    seconds: dict[Plan, list[float]] = {plan: [] for plan in starts}
+def time_steps[Name](starts: Mapping[Name, Start]) -> dict[Name, float]:
+    """Returns the median times that process 0 has measured, fastest first. All must call it."""
+    seconds: dict[Name, list[float]] = {name: [] for name in starts}
     for _ in range(ROUNDS):
-        for plan, start in starts.items():
-            seconds[plan] += _turn(start)
+        for name, start in starts.items():
+            seconds[name] += _turn(start)
+        is_late = sum(map(sum, seconds.values())) > MAX_SECONDS
+        if json.loads(broadcast_from_process_0("end of timing", json.dumps(is_late))):
+            break
     medians = [statistics.median(steps) for steps in seconds.values()]
     shared = json.loads(broadcast_from_process_0("times of plans", json.dumps(medians)))
-    return _fastest_first(dict(zip(starts, shared, strict=True)))
+    return dict(sorted(zip(starts, shared, strict=True), key=lambda entry: entry[1]))
 
 
 def _turn(start: Start) -> list[float]:
@@ -59,10 +64,6 @@ def _turn(start: Start) -> list[float]:
     count = min(int(SECONDS_OF_TURN / max(first, 1e-9)), MOST_STEPS)
     count = int(broadcast_from_process_0("timed steps", str(count)))
     return [first, *(seconds_of_step() for _ in range(count - 1))]
-
-
-def _fastest_first(times: Times) -> Times:
-    return dict(sorted(times.items(), key=lambda entry: entry[1]))
 
 
 def remembered(question: Sequence[object], measure: Callable[[], Times]) -> tuple[Times, bool]:
