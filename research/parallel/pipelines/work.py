@@ -236,6 +236,27 @@ class Work:
         are_enough = layers.length >= staging.schedule.chunks.size
         return are_enough and bool(self._parts(layers).inside) and self._run_in_order(layers)
 
+    def may_join(self, layers: Repeated, joining: Repeated) -> bool:
+        """Returns whether the `layers`, which include a `joining` list, run one after another, each
+        with only its own weights."""
+        layer_of = self._layers_of_weights(layers)
+        stacks = {self._weights[number] for number in joining.leaves if layers.is_stacked}
+        for equation in self._flat.equations:
+            read_layers = {layer_of[v] for v in variables(equation.invars) if v in layer_of}
+            if len(read_layers) > 1 and any(map(shape, equation.outvars)):
+                return False
+            if not reads(equation, stacks) or rows_taken_by(equation):
+                continue
+            if equation.primitive.name == "convert_element_type":
+                stacks.update(equation.outvars)
+                continue
+            if equation.primitive.name != "scan":
+                return False
+            constants, carry, _ = scan_inputs(equation, equation.invars)
+            if not stacks.isdisjoint(variables([*constants, *carry])):
+                return False
+        return self._run_in_order(layers)
+
     def _run_in_order(self, layers: Repeated) -> bool:
         """Returns whether no layer follows a later one, unlike in a gradient inside of the loss."""
         layer_of = self._layers_of_weights(layers)

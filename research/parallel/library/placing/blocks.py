@@ -11,16 +11,13 @@ a frozen encoder whose result the first layer reads.
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import Jaxpr, JaxprEqn
+from jax.extend.core import Jaxpr
 
-from research.parallel.jaxprs.bodies import bodies_of, follow, scan_inputs
-from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.layer_stacks.find import (
     BlocksName,
     Repeated,
     find_layers,
     outer_layers,
-    rows_taken_by,
 )
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.remat import (
@@ -119,7 +116,7 @@ def _layers_or_pieces(
     for candidates in lists[1:] if leading == 0 else lists:
         for candidate in candidates:
             for joined in _joined(layers, candidate):
-                if _in_order(weights.jaxpr, joined, candidate.leaves):
+                if work.may_join(joined, candidate):
                     layers = joined
                     break
     devices = settings.mesh.size
@@ -174,82 +171,3 @@ def _joined(layers: Repeated, other: Repeated) -> Iterator[Repeated]:
         for start in (surplus, 0):
             columns = [column[start : start + layers.length] for column in other.columns]
             yield layers._replace(columns=[*layers.columns, *columns])
-
-
-class _Origin(NamedTuple):
-    """The relation of a value to the layers."""
-
-    layer: int
-    """The last layer on which it depends."""
-    is_weight: bool = False
-    """Whether it follows from the weights of this layer alone."""
-    is_stack: bool = False
-    """Whether it is a weight of all layers, [layers, ...]."""
-    is_joining: bool = False
-    """Whether it is a stack that may also stay outside of the layers."""
-
-
-class _OutOfOrder(Exception):
-    """The finding that an equation needs the weights of a layer after a later layer."""
-
-
-def _in_order(jaxpr: Jaxpr, layers: Repeated, joining: set[int]) -> bool:
-    """Returns whether no layer needs a later one, so that stages can run them in their order."""
-    origins: list[_Origin | None] = [None] * len(jaxpr.invars)
-    for column in layers.columns:
-        for layer, number in enumerate(column):
-            if layers.is_stacked:
-                origin = _Origin(layers.length - 1, is_stack=True, is_joining=number in joining)
-            else:
-                origin = _Origin(layer, is_weight=True)
-            origins[number] = origin
-    try:
-        follow(jaxpr, origins, _results, lambda _: None)
-    except _OutOfOrder:
-        return False
-    return True
-
-
-def _results(equation: JaxprEqn, operands: list[_Origin | None]) -> list[_Origin | None]:
-    """Returns the origins of the results of an equation, given those of its operands."""
-    if not any(operands):
-        return [None] * len(equation.outvars)
-    if equation.primitive.name in CALLS:
-        [body] = bodies_of(equation)
-        return follow(body.jaxpr, body.inputs(operands), _results, lambda _: None)
-    if any(origin and origin.is_stack for origin in operands):
-        return [*_results_of_stacks(equation, operands)]
-    return [_result(equation, operands)] * len(equation.outvars)
-
-
-def _result(equation: JaxprEqn, operands: list[_Origin | None]) -> _Origin:
-    known = [origin for origin in operands if origin is not None]
-    last = max(origin.layer for origin in known)
-    for atom, origin in zip(equation.invars, operands, strict=True):
-        is_scalar = not getattr(atom.aval, "shape", ())  # such as a term of weight decay
-        if origin and origin.is_weight and origin.layer < last and not is_scalar:
-            raise _OutOfOrder
-    reads_other_array = any(
-        origin is None and getattr(atom.aval, "ndim", 0) > 1
-        for atom, origin in zip(equation.invars, operands, strict=True)
-    )
-    is_weight = all(origin.is_weight and origin.layer == last for origin in known)
-    return _Origin(last, is_weight=is_weight and not reads_other_array)
-
-
-def _results_of_stacks(equation: JaxprEqn, operands: list[_Origin | None]) -> list[_Origin]:
-    """Returns the origins of the results of an equation that reads stacks."""
-    name = equation.primitive.name
-    known = [origin for origin in operands if origin is not None]
-    last = max(origin.layer for origin in known)
-    if name == "convert_element_type":
-        return known
-    if rows := rows_taken_by(equation):
-        return [_Origin(row, is_weight=True) for row in rows]
-    if name == "scan":
-        fixed, carry, stacks = scan_inputs(equation, operands)
-        if any(fixed) or any(carry) or any(origin and not origin.is_stack for origin in stacks):
-            raise _OutOfOrder
-    elif any(origin.is_joining for origin in known):
-        raise _OutOfOrder  # a stage has only its own rows
-    return [_Origin(last)] * len(equation.outvars)
