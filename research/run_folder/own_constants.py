@@ -7,14 +7,11 @@ which `is_same` tells, or be changed in place, which a `Watch` tells.
 
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from types import FunctionType, MethodType
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
-from research.parallel.library.losses.objects import PLAIN, Parts, package_of, parts_of
+from research.parallel.library.losses.objects import PLAIN, Parts, is_same, parts_of
 
 DEPTH = 6
 """Number of references that are followed from an object. They may lead to the whole program."""
@@ -32,37 +29,6 @@ def is_plain(value: object) -> bool:
 def is_immutable(value: object) -> bool:
     """Returns whether an object promises not to change, by a hash of its contents."""
     return type(value).__hash__ not in (None, object.__hash__)
-
-
-def is_same(first: object, second: object, depth: int = 2 * DEPTH) -> bool:
-    """Returns whether two constants are equal. A loop may create an equal function in each step."""
-    if first is second:
-        return True
-    if type(first) is not type(second) or depth == 0:
-        return False
-    with suppress(ValueError, TypeError, RuntimeError):  # `==` has no answer if they hold arrays
-        if isinstance(first, np.ndarray | jax.Array):
-            return np.array_equal(first, np.asarray(second))
-        if first == second or (first != first and second != second):  # NaN differs from itself
-            return True
-    parts = _definition(first) or parts_of(first)
-    others = _definition(second) or parts_of(second)
-    if parts is None or others is None or parts.keys() != others.keys():
-        return False
-    return all(is_same(parts[key], others[key], depth - 1) for key in parts)
-
-
-def _definition(value: object) -> Parts | None:
-    """Returns what decides the results of a function, or None for another value."""
-    if isinstance(value, MethodType):
-        return {"function": value.__func__, "self": value.__self__}
-    if isinstance(value, FunctionType):
-        closure = [cell.cell_contents for cell in value.__closure__ or ()]
-        defaults = value.__defaults__, value.__kwdefaults__
-        return {"code": value.__code__, "closure": closure, "defaults": defaults}
-    if callable(value) and package_of(value) == "jaxlib" and hasattr(value, "__wrapped__"):
-        return {"jitted": value.__wrapped__}
-    return None
 
 
 class Watch(NamedTuple):

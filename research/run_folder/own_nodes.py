@@ -22,8 +22,8 @@ from jax.tree_util import PyTreeDef
 
 from research.base import Tree
 from research.errors import UserError
-from research.parallel.library.losses.objects import attributes_of
-from research.run_folder.own_constants import Watch, is_plain, is_same, watches
+from research.parallel.library.losses.objects import attributes_of, is_same
+from research.run_folder.own_constants import Watch, is_plain, watches
 from research.run_folder.storage.arrays.outline import one_level
 
 ROOT = "state"

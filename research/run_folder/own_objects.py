@@ -25,8 +25,8 @@ import numpy as np
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.hosts.group.log import log
-from research.parallel.library.losses.objects import attributes_of
-from research.run_folder.own_constants import is_immutable, is_same
+from research.parallel.library.losses.objects import attributes_of, is_same
+from research.run_folder.own_constants import is_immutable
 from research.run_folder.own_position import (
     accessors_of,
     is_library_loader,

@@ -33,8 +33,9 @@ from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import inform, warn_of_failure
 from research.hosts.group.processes import count, to_host
 from research.migrations.own_loops import read_beside_arrays
+from research.parallel.library.losses.objects import is_same
 from research.parallel.library.losses.trees import names_of
-from research.run_folder.own_constants import is_immutable, is_plain, is_same, watches
+from research.run_folder.own_constants import is_immutable, is_plain, watches
 from research.run_folder.own_nodes import Fields, Identities, OwnNodes
 from research.run_folder.own_position import of_all_processes, of_this_process
 from research.run_folder.own_values import decoded, encoded

@@ -10,9 +10,6 @@ A pipeline cuts this scan out of the model's program, as it cuts any other one.
 """
 
 import copy
-import dataclasses
-import functools
-import types
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -35,6 +32,7 @@ from research.parallel.layer_stacks.remat import (
     LevelByLayer,
     check_two_policies,
 )
+from research.parallel.library.losses.objects import is_same
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.pipeline import on_current_mesh
@@ -132,39 +130,6 @@ def _describe(form: dict[str, Any], path: str) -> str:
         return "missing"
     value = form[path]
     return f"a {value.__name__}" if isinstance(value, type) else str(value).partition("\n")[0][:60]
-
-
-def is_same(first: Any, second: Any, depth: int = 0) -> bool:
-    """Returns whether two settings act alike. Each block may have its own copy of a function."""
-    if first is second:
-        return True
-    if type(first) is not type(second) or depth > 20:
-        return False
-    if isinstance(first, list | tuple):
-        pairs = zip(first, second, strict=False)
-        return len(first) == len(second) and all(is_same(a, b, depth + 1) for a, b in pairs)
-    if isinstance(first, jax.core.Tracer):
-        return False
-    if isinstance(first, np.ndarray | jax.Array):
-        return np.array_equal(first, second)
-    if (parts := _parts(first)) is not None:
-        return is_same(parts, _parts(second), depth + 1)
-    return bool(first == second)
-
-
-def _parts(value: Any) -> list[Any] | None:
-    """Returns what defines a value that Python compares by identity, or None for other values."""
-    if isinstance(value, dict):
-        return list(value.items())
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return [getattr(value, field.name) for field in dataclasses.fields(value)]
-    if isinstance(value, functools.partial):
-        return [value.func, value.args, value.keywords]
-    if isinstance(value, types.FunctionType):
-        cells = [cell.cell_contents for cell in value.__closure__ or ()]
-        return [value.__code__, value.__defaults__, value.__kwdefaults__, cells]
-    is_plain = type(value).__eq__ is object.__eq__ and not isinstance(value, type)
-    return [vars(value)] if is_plain and hasattr(value, "__dict__") else None
 
 
 @dataclass(frozen=True)

@@ -17,8 +17,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from optparse import Values
-from types import MethodType, ModuleType, SimpleNamespace
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 
+import jax
 import numpy as np
 
 from research.base import Tree
@@ -81,6 +82,44 @@ def parts_of(value: object) -> Parts | None:
     if isinstance(value, type) or (has_caches and not isinstance(value, NAMESPACES)):
         return None
     return attributes_of(value)
+
+
+def is_same(first: object, second: object, depth: int = 12) -> bool:
+    """Returns whether two values act alike, up to so many references away.
+
+    Each block of a model, and each step of a loop, may create its own copy of a function.
+    """
+    if first is second:
+        return True
+    if type(first) is not type(second) or depth == 0:
+        return False
+    with suppress(ValueError, TypeError, RuntimeError):  # `==` has no answer if they hold arrays
+        if isinstance(first, np.ndarray | jax.Array):
+            return np.array_equal(first, np.asarray(second))
+        if first == second or (first != first and second != second):  # NaN differs from itself
+            return True
+    parts = _definition(first) or parts_of(first)
+    others = _definition(second) or parts_of(second)
+    if parts is None or others is None or parts.keys() != others.keys():
+        return False
+    if not parts and not hasattr(first, "__dict__"):  # an extension's object may hide its contents
+        return False
+    return all(is_same(parts[key], others[key], depth - 1) for key in parts)
+
+
+def _definition(value: object) -> Parts | None:
+    """Returns what decides the results of a function, or None for another value."""
+    if isinstance(value, MethodType):
+        return {"function": value.__func__, "self": value.__self__}
+    if isinstance(value, FunctionType):
+        closure = [cell.cell_contents for cell in value.__closure__ or ()]
+        defaults = value.__defaults__, value.__kwdefaults__
+        return {"code": value.__code__, "closure": closure, "defaults": defaults}
+    if callable(value) and package_of(value) == "jaxlib" and hasattr(value, "__wrapped__"):
+        return {"jitted": value.__wrapped__}
+    if callable(value) and package_of(value) == "jax":  # such as a `custom_vjp` with its rules
+        return attributes_of(value) or None
+    return None
 
 
 class _Identity:
