@@ -22,12 +22,12 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.jaxprs.bodies import bodies_of, follow
 from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import pruned, shape_of
+from research.parallel.jaxprs.running import bind
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.rewrites.operations.cpu_convolutions import SLICES, Axis, patches_along
 from research.privacy.ghost_clipping import Factored, Lookup, Product, Shape

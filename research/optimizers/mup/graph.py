@@ -21,10 +21,10 @@ from jax.extend import core
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.optimizers.mup.products import COPIES, is_kernel, terms_of
-from research.parallel.dimensions.execution import bind
 from research.parallel.jaxprs.bodies import bodies_of, condition_of, follow
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM, MATMULS, OTHER_CALLS
 from research.parallel.jaxprs.rewriting import place_of, with_nested
+from research.parallel.jaxprs.running import bind
 
 Form = Literal["lookup", "matmul", "sum"]
 

@@ -10,7 +10,7 @@ Loops, conditions and calls that contain such a constant are traced again around
 Where the two programs have other operations, all constants stay.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import cache, partial
 from typing import NamedTuple, cast
 
@@ -21,14 +21,8 @@ from jax.core import ShapedArray
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import bind
-from research.parallel.jaxprs.bodies import bodies_of, scan_inputs
-from research.parallel.jaxprs.primitives import CUSTOM, PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import Atom
-from research.parallel.jaxprs.tracing import make_jaxpr
-
-Arrays = Sequence[jax.Array]
-Body = Callable[..., Arrays]
+from research.parallel.jaxprs.running import Arrays, around, bind, programs_in
 
 
 class Constant(NamedTuple):
@@ -62,8 +56,8 @@ def run_with(replacement: Replacement, jaxpr: Jaxpr, twin: Jaxpr, *inputs: jax.A
             operands = [*map(read, equation.invars, counterpart.invars)]
             if _has_differing_body(equation, counterpart):
                 pairs = zip(programs_in(equation), programs_in(counterpart), strict=True)
-                bodies: list[Body] = [partial(run_with, replacement, *pair) for pair in pairs]
-                results = AROUND_BODIES[equation.primitive.name](equation, bodies, operands)
+                bodies = [partial(run_with, replacement, *pair) for pair in pairs]
+                results = around(equation, bodies, operands)
             else:
                 results = bind(equation, operands)
         values.update(zip(equation.outvars, results, strict=True))
@@ -96,19 +90,6 @@ def _is_float_constant(atom: Atom) -> bool:
     return is_scalar and aval.dtype in (jnp.float32, jnp.bfloat16, jnp.float16)
 
 
-def programs_in(equation: JaxprEqn) -> list[Jaxpr]:
-    """Returns the programs in an equation that can be traced again around other ones."""
-    name = equation.primitive.name
-    options = equation.params
-    if name not in AROUND_BODIES or "branches_platforms" in options:
-        return []
-    if name == "cond":
-        return [*options["branches"]]
-    if name == "while":
-        return [options["cond_jaxpr"], options["body_jaxpr"]]
-    return [options["call_jaxpr" if "call_jaxpr" in options else "jaxpr"]]
-
-
 def _has_differing_body(equation: JaxprEqn, counterpart: JaxprEqn) -> bool:
     programs, twins = programs_in(equation), programs_in(counterpart)
     return len(programs) == len(twins) and any(map(_has_differing_constant, programs, twins))
@@ -123,68 +104,3 @@ def _has_differing_constant(jaxpr: Jaxpr, other: Jaxpr) -> bool:
         if _has_differing_body(equation, counterpart):
             return True
     return any(map(_differing, jaxpr.outvars, other.outvars))
-
-
-# Equations around new bodies ----------------------------------------------------------------------
-
-
-def _call(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
-    return bodies[0](*operands)
-
-
-def _cond(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
-    return jax.lax.switch(operands[0], bodies, *operands[1:])
-
-
-def _while(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
-    test, step = bodies
-    of_test = operands[: equation.params["cond_nconsts"]]
-    constants, first, _ = bodies_of(equation)[0].split(operands)
-    return jax.lax.while_loop(
-        lambda carry: test(*of_test, *carry)[0], lambda carry: [*step(*constants, *carry)], first
-    )
-
-
-def _scan(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
-    constants, first, stacks = scan_inputs(equation, operands)
-
-    def step(carry: list[jax.Array], rows: Arrays) -> tuple[list[jax.Array], Arrays]:
-        outputs = bodies[0](*constants, *carry, *rows)
-        return [*outputs[: len(carry)]], outputs[len(carry) :]
-
-    options = {name: equation.params[name] for name in ("length", "reverse", "unroll")}
-    last, stacked = jax.lax.scan(step, first, stacks, **options)
-    return [*last, *stacked]
-
-
-def _remat(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
-    # `jax.checkpoint` would forget that this is a backward pass, which XLA must not merge.
-    body = make_jaxpr(bodies[0])(*operands)
-    jaxpr = body.replace(constvars=[], invars=[*body.constvars, *body.invars])
-    options = equation.params | {"jaxpr": jaxpr}
-    if isinstance(barriers := options["prevent_cse"], tuple):
-        options["prevent_cse"] = (False,) * len(body.consts) + barriers
-    return bind(equation, [*body.consts, *operands], options)
-
-
-def _shard_map(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
-    options = equation.params
-    return jax.shard_map(
-        lambda *shards: tuple(bodies[0](*shards)),
-        mesh=options["mesh"],
-        in_specs=options["in_specs"],
-        out_specs=options["out_specs"],
-        axis_names=options["newly_manual_axes"],
-        check_vma=options["check_vma"],
-    )(*operands)
-
-
-AROUND_BODIES: dict[str, Callable[[JaxprEqn, list[Body], Arrays], Arrays]] = {
-    **dict.fromkeys((*PLAIN_CALLS, *CUSTOM), _call),
-    "cond": _cond,
-    "while": _while,
-    "scan": _scan,
-    "remat2": _remat,
-    "shard_map": _shard_map,
-}
-"""For each primitive, the function that computes its results with other bodies."""

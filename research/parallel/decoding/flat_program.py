@@ -16,12 +16,13 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 from jax.sharding import AbstractMesh, get_abstract_mesh, use_abstract_mesh
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import Arrays, bind
+from research.parallel.dimensions.execution import Arrays
 from research.parallel.dimensions.proof import body_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import needed_for
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.jaxprs.rewriting import JAX, Atom, is_float, is_from
+from research.parallel.jaxprs.running import bind
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.jaxprs.tracing import make_jaxpr
 

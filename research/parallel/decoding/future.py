@@ -21,13 +21,14 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, Var
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import Arrays, bind
+from research.parallel.dimensions.execution import Arrays
 from research.parallel.dimensions.proof import Proof
 from research.parallel.dimensions.rules import Atom, Shape, shape
 from research.parallel.dimensions.splits import Forms, Split, parameters_of_part, rows_first
 from research.parallel.dimensions.steps import Fact, Part, Step, Value
 from research.parallel.jaxprs.primitives import ELEMENTWISE, RESHAPES
 from research.parallel.jaxprs.rewriting import place_of, shape_of
+from research.parallel.jaxprs.running import bind
 from research.parallel.rewrites.attention.pattern import HIDDEN
 
 MOVES = *RESHAPES, "concatenate", "slice"

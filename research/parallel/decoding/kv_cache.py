@@ -25,7 +25,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.parallel.decoding.future import Future, add_function, described
-from research.parallel.dimensions.execution import Arrays, bind, run
+from research.parallel.dimensions.execution import Arrays, run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.propagation import Propagation
 from research.parallel.dimensions.rules import CUMULATIVE, Reduction, shape
@@ -34,6 +34,7 @@ from research.parallel.dimensions.steps import Late, Part, Program, Step, Value
 from research.parallel.jaxprs.graph import needed_for, variables
 from research.parallel.jaxprs.primitives import ELEMENTWISE, RESHAPES
 from research.parallel.jaxprs.rewriting import Atom, shape_of
+from research.parallel.jaxprs.running import bind
 from research.parallel.kernels.grouped_matmul import grouped
 
 TOKENS = Split(axis=1)

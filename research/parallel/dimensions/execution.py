@@ -31,6 +31,7 @@ from research.parallel.dimensions.splits import (
 )
 from research.parallel.dimensions.steps import Part, Program, Step, Value, all_steps
 from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.jaxprs.running import around, bind
 from research.parallel.spmd.layout import axes_of_dimension
 
 Arrays = list[jax.Array]
@@ -125,16 +126,6 @@ def _run_step(step: Step, operands: Arrays, part: Part) -> Sequence[jax.Array]:
         if not (part.keeps_own_mesh and _is_explicit(parameters[key])):
             parameters[key] = None  # it names only the mesh of the first trace
     return bind(equation, operands, parameters)
-
-
-def bind(
-    equation: JaxprEqn, operands: Arrays, parameters: dict[str, object] | None = None
-) -> Arrays:
-    """Returns the results of an equation's primitive, with its own or with other `parameters`."""
-    primitive = equation.primitive
-    options = primitive.get_bind_params(equation.params if parameters is None else parameters)
-    results = primitive.bind(*operands, **options)
-    return results if primitive.multiple_results else [results]
 
 
 def _is_explicit(sharding: object) -> bool:
@@ -238,20 +229,11 @@ def _scan(step: Step, operands: Arrays, part: Part) -> Arrays:
     return [*carry, *stacked]
 
 
-def _while(step: Step, operands: Arrays, part: Part) -> Arrays:
-    test, turn = step.bodies
-    first = step.equation.params["cond_nconsts"]
-    second = first + step.equation.params["body_nconsts"]
-    return jax.lax.while_loop(
-        lambda carry: run(test, [*operands[:first], *carry], part)[0],
-        lambda carry: run(turn, [*operands[first:second], *carry], part),
-        operands[second:],
-    )
+def _control_flow(step: Step, operands: Arrays, part: Part) -> Arrays:
+    def run_body(body: Program, *inputs: jax.Array) -> Arrays:
+        return run(body, inputs, part)
 
-
-def _cond(step: Step, operands: Arrays, part: Part) -> Arrays:
-    branches = [partial(run, body, part=part) for body in step.bodies]
-    return jax.lax.switch(operands[0], branches, operands[1:])
+    return around(step.equation, [partial(run_body, body) for body in step.bodies], operands)
 
 
 def _custom_jvp(step: Step, operands: Arrays, part: Part) -> Arrays:
@@ -297,10 +279,10 @@ def _custom_vjp(step: Step, operands: Arrays, part: Part) -> Arrays:
 
 
 WITH_BODIES: dict[str, Callable[[Step, Arrays, Part], Arrays]] = {
-    "cond": _cond,
+    "cond": _control_flow,
     "custom_jvp_call": _custom_jvp,
     "custom_vjp_call": _custom_vjp,
     "remat2": _checkpoint,
     "scan": _scan,
-    "while": _while,
+    "while": _control_flow,
 }

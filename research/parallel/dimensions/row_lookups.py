@@ -15,10 +15,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.jaxprs.graph import Graph
 from research.parallel.jaxprs.rewriting import Nesting, inlined, rewritten_program
+from research.parallel.jaxprs.running import bind
 
 Origins = Mapping[Var, JaxprEqn | np.ndarray]
 """The equation or the constant behind each variable."""

@@ -24,10 +24,9 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 from jax.lax import GatherScatterMode
 
 from research.hosts.system import jax_internals
-from research.parallel.compiling.constants import AROUND_BODIES, Arrays, Body, programs_in
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, Factor, Reduction, rule_of, shape
 from research.parallel.jaxprs.primitives import DRAWS
+from research.parallel.jaxprs.running import Arrays, around, bind, programs_in
 from research.parallel.microbatches.mixing import row_axes
 
 SIZES = "shape", "new_sizes", "limit_indices", "slice_sizes"
@@ -175,9 +174,9 @@ def on_first_rows(
         with jax_internals.traced_like(equation, jax_internals.mesh_of(equation)):
             operands = [*map(read, equation.invars, other.invars)]
             pairs = zip(programs_in(equation), programs_in(other), strict=True)
-            bodies: list[Body] = [partial(on_first_rows, rows, size, *pair) for pair in pairs]
+            bodies = [partial(on_first_rows, rows, size, *pair) for pair in pairs]
             if bodies:
-                results = AROUND_BODIES[equation.primitive.name](equation, bodies, operands)
+                results = around(equation, bodies, operands)
             else:
                 results = bind(equation, _masked(equation, other, operands, rows, size))
         values.update(zip(equation.outvars, results, strict=True))

@@ -12,12 +12,12 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import Arrays, bind
-from research.parallel.dimensions.proof import body_of
+from research.parallel.dimensions.execution import Arrays
 from research.parallel.dimensions.row_keys import drawn_rows
 from research.parallel.dimensions.rules import Shape, counts_its_entries, shape
-from research.parallel.jaxprs.bodies import follow, scan_inputs
+from research.parallel.jaxprs.bodies import follow
 from research.parallel.jaxprs.primitives import BY_POSITION, CALLS
+from research.parallel.jaxprs.running import around, bind, programs_in
 
 
 def draws_in(equations: Iterable[JaxprEqn]) -> list[JaxprEqn]:
@@ -51,35 +51,19 @@ def _drawn(
 ) -> Arrays:
     """Runs an equation whose draws have these `shapes` in the whole batch."""
     name = equation.primitive.name
-    options = equation.params
     if [shape(each.outvars[0]) for each in draws_in([equation])] == [*shapes]:
         return bind(equation, operands)
     if name in BY_POSITION:
         return [_rows_of_draw(equation, shapes[0], operands[0], rows)]
-    if name == "cond":
-        branches = []
-        for branch in options["branches"]:
-            count = len(draws_in(branch.eqns))
-            branches.append(partial(_drawn_in_body, branch, shapes[:count], rows))
-            shapes = shapes[count:]
-        return jax.lax.switch(operands[0], branches, *operands[1:])
-    if name not in (*CALLS, "scan"):
+    programs = programs_in(equation) if name in (*CALLS, "cond", "scan") else []
+    if not programs:
         return bind(equation, _with_other_keys(operands, rows))
-    call = partial(_drawn_in_body, body_of(equation), shapes, rows)
-    if name == "remat2":
-        again = jax.checkpoint(call, prevent_cse=options["prevent_cse"], policy=options["policy"])
-        return again(*operands)
-    if name != "scan":
-        return call(*operands)
-    fixed, start, stacks = scan_inputs(equation, operands)
-
-    def step(carry: Arrays, row: Arrays) -> tuple[Arrays, Arrays]:
-        results = call(*fixed, *carry, *row)
-        return results[: len(start)], results[len(start) :]
-
-    settings = {each: options[each] for each in ("length", "reverse", "unroll")}
-    carry, stacked = jax.lax.scan(step, start, stacks, **settings)
-    return [*carry, *stacked]
+    bodies = []
+    for program in programs:
+        count = len(draws_in(program.eqns))
+        bodies.append(partial(_drawn_in_body, program, shapes[:count], rows))
+        shapes = shapes[count:]
+    return around(equation, bodies, operands)
 
 
 def _drawn_in_body(

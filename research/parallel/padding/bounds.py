@@ -23,12 +23,12 @@ from jax.extend.core import JaxprEqn, Literal, Var
 from jax.typing import ArrayLike
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import RULES, Atom, Shape, shape
 from research.parallel.dimensions.splits import shape_of_part
 from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import MATMULS, RESHAPES
 from research.parallel.jaxprs.rewriting import JAX, is_from, shape_of
+from research.parallel.jaxprs.running import bind
 from research.parallel.padding.axes import Flow, Node, Places
 
 LARGEST = 1e7

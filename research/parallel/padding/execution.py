@@ -21,11 +21,12 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, Var
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import WITH_BODIES, Arrays, bind
+from research.parallel.dimensions.execution import WITH_BODIES, Arrays
 from research.parallel.dimensions.rules import Atom, Shape, shape
 from research.parallel.dimensions.steps import Loop, Part, Program, Step
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.jaxprs.running import bind
 from research.parallel.padding.axes import Flow, Node, links_to, resized
 from research.parallel.padding.bounds import DEEPEST_DATA, Data, by_token, resized_shape
 from research.parallel.padding.lists import Listing, Lists, TokenList, is_token_wise

@@ -24,10 +24,10 @@ from jax.extend.core import Var
 
 from research.base import Tree
 from research.parallel.dimensions.derivatives import differentiable
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import RULES, Atom, shape
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.jaxprs.running import bind
 from research.parallel.padding.axes import LOOKUPS, Flow, Node, Place, Places, is_move, shifted
 from research.parallel.padding.bounds import (
     ORDINARY,

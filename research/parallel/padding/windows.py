@@ -17,9 +17,10 @@ import jax.numpy as jnp
 from jax.extend.core import Var
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import Arrays, bind
+from research.parallel.dimensions.execution import Arrays
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.jaxprs.graph import variables
+from research.parallel.jaxprs.running import bind
 from research.parallel.padding.axes import Flow, Node, Place, Places, links_to, resized
 from research.parallel.padding.bounds import by_token, resized_shape
 

@@ -15,12 +15,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn, Var
 
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import connected, variables
 from research.parallel.jaxprs.rewriting import bytes_of, inlined
+from research.parallel.jaxprs.running import bind
 from research.parallel.pipelines.flat import FlatProgram
 
 ANYWHERE = "*"

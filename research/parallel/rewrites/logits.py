@@ -21,7 +21,7 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from research.base import Tree
-from research.parallel.dimensions.execution import bind, run
+from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place, shape_of_part
@@ -35,6 +35,7 @@ from research.parallel.jaxprs.rewriting import (
     shape_of,
     with_nested,
 )
+from research.parallel.jaxprs.running import bind
 from research.parallel.kernels.log_normalizer import log_normalizer
 from research.parallel.kernels.sharded_head import (
     PARTS,

@@ -34,12 +34,12 @@ from research.base import Tree
 from research.base.configuration import divisors
 from research.hosts.system import jax_internals
 from research.hosts.system.device_memory import PINNED_HOST, fetched, is_on_host
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Shape, shape
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.graph import flattened, variables
 from research.parallel.jaxprs.primitives import CUSTOM, ELEMENTWISE, PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import call_rewritten, shape_of
+from research.parallel.jaxprs.running import around, bind, programs_in
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.layout import axes_of_dimension
 
@@ -320,18 +320,7 @@ class _Step:
             return partial(_as_step, body, stored, self._split_by_rows)
 
         operands = [*map(value_of, variables(equation.invars))]
-        params = equation.params
-        if equation.primitive.name == "cond":
-            index, *others = operands
-            return jax.lax.switch(index, [*map(as_step, params["branches"])], *others)
-        return jax.shard_map(
-            as_step(params["jaxpr"]),
-            mesh=params["mesh"],
-            in_specs=params["in_specs"],
-            out_specs=[*params["out_specs"]],
-            axis_names=params["newly_manual_axes"],
-            check_vma=params["check_vma"],
-        )(*operands)
+        return around(equation, [*map(as_step, programs_in(equation))], operands)
 
     def _total(self, reduction: JaxprEqn, array: Var) -> jax.Array:
         """Sums an `array`. A norm of the new weights reads them, and repeats no update."""
@@ -504,7 +493,7 @@ def _is_of_replicas(equation: JaxprEqn) -> bool:
     if equation.primitive.name == "shard_map":
         return "replica" in equation.params["newly_manual_axes"]
     is_inside = "replica" in jax_internals.mesh_of(equation).manual_axes
-    return equation.primitive.name == "cond" and is_inside
+    return is_inside and equation.primitive.name == "cond" and bool(programs_in(equation))
 
 
 def _bound_for_host(equations: Sequence[JaxprEqn], outputs: Sequence[Var]) -> set[Var]:

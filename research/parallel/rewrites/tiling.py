@@ -33,13 +33,14 @@ from jax.extend.core import JaxprEqn, Primitive, Var
 from jax.interpreters import ad, batching, mlir
 
 from research.base import Tree
-from research.parallel.dimensions.execution import bind, run
+from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Part, Program, Step, Value, with_derivative
 from research.parallel.jaxprs.graph import needed_for, operands_of
 from research.parallel.jaxprs.rewriting import Atom, inlined, is_float, shape_of
+from research.parallel.jaxprs.running import bind
 from research.parallel.jaxprs.widening import wide_array
 from research.parallel.kernels.log_normalizer import LOG_NORMALIZER
 from research.parallel.rewrites.patterns import PatternGraph, has_size

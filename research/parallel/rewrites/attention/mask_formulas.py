@@ -20,9 +20,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn, Literal
 
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, rule_of, shape
 from research.parallel.jaxprs.rewriting import shape_of
+from research.parallel.jaxprs.running import bind
 from research.parallel.kernels.attention_inputs import Mask
 from research.parallel.rewrites.attention.masks import (
     IN_NUMPY,

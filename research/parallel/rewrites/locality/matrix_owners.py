@@ -24,7 +24,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import bind, run
+from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import OF_MATRICES, shape
 from research.parallel.dimensions.splits import Split
@@ -33,6 +33,7 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CONTROL_FLOW, PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import Atom, equations_of, inlined, with_bodies
+from research.parallel.jaxprs.running import bind
 from research.parallel.pipelines.kinds import Form, form_of
 from research.parallel.spmd.layout import axes_of_spec, sharding_of_array
 from research.parallel.weight_rules.optimizer_sharding import moves_to_owners
