@@ -89,7 +89,9 @@ class Search:
     @property
     def has_other_secret(self) -> bool:
         """Whether a launch with another secret answers. Every other failure may pass."""
-        return isinstance(self._error, ssl.SSLCertVerificationError)
+        # The alert for another key depends on the server's version of OpenSSL.
+        reason = getattr(self._error, "reason", None) or ""
+        return reason.endswith(("ALERT_DECRYPT_ERROR", "ALERT_ILLEGAL_PARAMETER"))
 
     def attempt(self) -> None:
         """Starts an attempt, unless one is running."""
