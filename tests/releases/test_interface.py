@@ -15,6 +15,7 @@ from tests.releases import listing
 pytestmark = pytest.mark.quick_cases
 
 CHANGELOG = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
+RENAMED = {"Functions": "Engine", "functions": "engine"}
 
 
 def lines(kind):
@@ -89,8 +90,18 @@ def test_only_an_upgrade_step_excuses_a_change():
     assert excused == [False, True, False]
 
 
+def with_new_names(line):
+    """Returns a released line of the algorithms with today's names, so that all else is checked."""
+    if not line.startswith("research.algorithms:") or "(self, earlier)" in line:
+        return line
+    for old, new in RENAMED.items():
+        assert has_upgrade_step(old)
+        line = re.sub(rf"\b{old}\b", new, line)
+    return line
+
+
 def test_names_and_parameters():
-    names = dict(line.partition(" ")[::2] for line in lines("name"))
+    names = dict(with_new_names(line).partition(" ")[::2] for line in lines("name"))
     assert len(names) > 500
     changed = []
     for place, parameters in names.items():

@@ -28,11 +28,11 @@ from jax.extend.core import JaxprEqn
 
 from research.errors import UserError
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.known_splits import ALWAYS_KNOWN, Crossing, whole_axes
 from research.parallel.dimensions.rules import RULES, WINDOWS, Dimensions, rule_of, shape
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float
+from research.parallel.jaxprs.running import bind
 from research.parallel.spmd.layout import axes_of_dimension, constrain_only
 
 STAYS_SPLIT = "stays_split"

@@ -1,6 +1,6 @@
 """A tiny federated problem: softmax regression on 61 examples of 6 clients, also in NumPy.
 
-training(FedAvg(**BASE)).functions        the compiled functions of an algorithm
+training(FedAvg(**BASE)).programs         the compiled functions of an algorithm
 run(Scaffold(**BASE), rounds=2)           the state after two rounds, and the metrics of each round
 """
 

@@ -13,7 +13,7 @@ from flax import nnx
 
 import research
 from research import algorithms
-from research.algorithms.private.engine import base as private
+from research.algorithms.private.engine import mechanism as private
 from research.errors import UserError
 from research.parallel.gradients import padding_probe
 from research.parallel.padding.program import ListedProgram
