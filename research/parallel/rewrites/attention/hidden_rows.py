@@ -23,11 +23,14 @@ def result_of_hidden_rows(
 ) -> jax.Array:
     """Returns the attention that the queries would get if a mask hid all keys from them.
 
-    The result broadcasts to the shape of the output, [batch, queries, heads, features]. `slope`
-    is the derivative of a hidden score by q·k.
+    The result has the shape of the output, [batch, queries, heads, features]. `slope` is the
+    derivative of a hidden score by q·k.
     """
-    mean = value.mean(1, keepdims=True) + 0 * fill  # 0 · -∞ is NaN
+    # The gradient of the broadcast is a sum over all queries, which 16 bits would round.
+    wide = jnp.promote_types(value.dtype, jnp.float32)
+    mean = value.mean(1, keepdims=True, dtype=wide) + 0 * fill  # 0 · -∞ is NaN
     mean = jnp.repeat(mean, query.shape[2] // value.shape[2], axis=2)  # for grouped queries
+    mean = jnp.broadcast_to(mean, (*query.shape[:3], value.shape[3])).astype(value.dtype)
     if slope:
         mean = mean + _zero_with_gradient(slope, query, key, value)
     return mean
