@@ -15,6 +15,7 @@ import atexit
 import contextlib
 import json
 import os
+import re
 import signal
 import socket
 import sys
@@ -127,19 +128,43 @@ def has_failed() -> bool:
     return _first is not None
 
 
-def wait_for(action: Callable[[], None]) -> None:
-    """Runs `action`, which waits for other processes. Raises their failure meanwhile.
+def wait_for[Result](action: Callable[[], Result]) -> Result:
+    """Returns `action()`, which waits for other processes. Raises their failure meanwhile.
 
-    With several processes, `action` runs in another thread.
+    With several processes, `action` runs in another thread. So the main thread still handles
+    signals, which a call of JAX's client would delay until its end.
     """
     if _connection is None:
-        action()
-        return
+        return action()
     future = in_background(action)
-    while not future.done():
-        wait([future], 0.1)
+    while not wait([future], 0.1).done:
         check()
-    future.result()
+    if future.exception() is not None:
+        check()  # the cause comes before its consequence
+    return future.result()
+
+
+class LostConnection(RuntimeError):
+    """The error of JAX's coordination service in a wait for other processes."""
+
+
+_LOST_IN_COLLECTIVE = re.compile(r"Gloo .*?(Connection (?:reset|closed) by peer|Broken pipe)")
+
+
+def explain_lost_process(error: BaseException) -> str | None:
+    """Returns a sentence if `error` only shows that another process has gone."""
+    if isinstance(error, LostConnection):
+        cause = str(error)
+    elif isinstance(error, RuntimeError | ValueError) and (
+        lost := _LOST_IN_COLLECTIVE.search(str(error))
+    ):
+        cause = lost[1]
+    else:
+        return None
+    return (
+        f"another process has ended or cannot be reached ({cause}): look at its output, and "
+        "continue from the last checkpoint"
+    )
 
 
 def fail_in_background(message: str) -> None:
@@ -203,8 +228,10 @@ def end_with_traceback(
     _ending.acquire()
     lines = str(error).strip().splitlines()
     message = f"{kind.__name__}: {lines[0]}" if lines else kind.__name__
-    first = _announce(message, 1)
-    if first.process == _process() or first.message == message[:MAX_MESSAGE]:
+    lost = explain_lost_process(error)
+    first = _announce(lost or message, 1)
+    is_cause = first.process == _process() or first.message == message[:MAX_MESSAGE]
+    if is_cause and not lost:
         sys.__excepthook__(kind, error, traceback)
     else:
         print(f"error: {first}", file=sys.stderr, flush=True)

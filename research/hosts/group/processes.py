@@ -17,6 +17,7 @@ import atexit
 import functools
 import json
 import os
+import re
 import signal
 import socket
 import sys
@@ -332,6 +333,25 @@ def _patience() -> float:
     return 365 * 86400.0 if is_loading() else SLOW_PHASE_SECONDS
 
 
+def _wait[Result](
+    name: str, call: Callable[[str, int], Result], key: str, seconds: float
+) -> Result:
+    """Returns what a blocking `call` of JAX's client returns for a `key`."""
+    try:
+        return failures.wait_for(lambda: call(key, round(1000 * seconds)))
+    except RuntimeError as error:
+        if "DEADLINE_EXCEEDED" in str(error):
+            raise TimeoutError(
+                f"not all processes reached {name!r} within {seconds:g} s: {error}"
+            ) from error
+        if not _LOST.match(str(error)):
+            raise
+        raise failures.LostConnection(f"this one was waiting for {name!r}") from error
+
+
+_LOST = re.compile(r"UNAVAILABLE|CANCELLED|ABORTED|INTERNAL: Barrier failed")
+"""Beginnings of the errors of a service that has gone, or that has lost a process."""
+
 _barriers: dict[str, int] = {}
 _broadcasts: dict[str, int] = {}
 _gathers: dict[str, int] = {}
@@ -348,16 +368,8 @@ def barrier(name: str, seconds: float | None = None) -> None:
         return
     seconds = _patience() if seconds is None else seconds
     _barriers[name] = _barriers.get(name, 0) + 1  # an identifier may be used only once
-    try:
-        connection.client.wait_at_barrier(
-            f"research/{name}/{_barriers[name]}", round(seconds * 1000)
-        )
-    except RuntimeError as error:
-        if "DEADLINE_EXCEEDED" not in str(error):
-            raise
-        raise TimeoutError(
-            f"not all processes reached {name!r} within {seconds:g} s: {error}"
-        ) from error
+    key = f"research/{name}/{_barriers[name]}"
+    _wait(name, connection.client.wait_at_barrier, key, seconds)
 
 
 def gather_from_processes(name: str, value: str) -> list[str]:
@@ -372,7 +384,7 @@ def gather_from_processes(name: str, value: str) -> list[str]:
     key = f"research/gathered/{name}/{_gathers[name]}"
     client = connection.client
     client.key_value_set(f"{key}/{index()}", value)
-    client.wait_at_barrier(key, round(1000 * _patience()))
+    _wait(name, client.wait_at_barrier, key, _patience())
     values = {path.rpartition("/")[2]: text for path, text in client.key_value_dir_get(f"{key}/")}
     if is_first() and _gathers[name] > 1:  # all processes have read the earlier values
         client.key_value_delete(f"research/gathered/{name}/{_gathers[name] - 1}/")
@@ -405,7 +417,7 @@ def broadcast_from_process_0(name: str, value: str) -> str:
     if is_first():
         connection.client.key_value_set(key, value)
         return value
-    return connection.client.blocking_key_value_get(key, round(1000 * _patience()))
+    return _wait(name, connection.client.blocking_key_value_get, key, _patience())
 
 
 class Board:
@@ -490,8 +502,10 @@ def send_from_process_0(content: bytes, is_receiver: bool) -> bytes:
         for start in range(0, len(content), MESSAGE_BYTES):
             client.key_value_set_bytes(f"{folder}{start}", content[start : start + MESSAGE_BYTES])
     size = int(gather_from_processes("size of bytes", str(len(content)))[0])
-    starts, patience = range(0, size if is_receiver else 0, MESSAGE_BYTES), 1000 * _patience()
-    parts = [client.blocking_key_value_get_bytes(f"{folder}{s}", round(patience)) for s in starts]
+    parts = [
+        _wait("bytes", client.blocking_key_value_get_bytes, f"{folder}{start}", _patience())
+        for start in range(0, size if is_receiver else 0, MESSAGE_BYTES)
+    ]
     barrier("received bytes")
     if is_first():
         client.key_value_delete(folder)

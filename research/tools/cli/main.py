@@ -10,7 +10,6 @@ RESEARCH_TRACEBACK=1 also prints where they come from.
 import errno
 import gc
 import os
-import re
 import shlex
 import sys
 import traceback
@@ -241,8 +240,6 @@ FAILURES = {
 }
 """Sentences for what the machine has to change."""
 
-LOST_PEER = re.compile(r"Gloo .*?(Connection (?:reset|closed) by peer|Broken pipe)")
-
 
 def explain(error: BaseException) -> UserError | RunError | None:
     """Returns the error as a sentence: a UserError if the command or the config can avoid it, else
@@ -257,11 +254,8 @@ def explain(error: BaseException) -> UserError | RunError | None:
             f"not enough memory ({text or 'the system refused more'}): use a smaller --data.batch "
             "or model, more --optimizer.microbatches, or more devices"
         )
-    if isinstance(error, RuntimeError | ValueError) and (lost := LOST_PEER.search(str(error))):
-        return RunError(
-            f"another process has ended or cannot be reached ({lost[1]}): look at its output, and "
-            "continue from the last checkpoint with `research resume RUN`"
-        )
+    if lost := failures.explain_lost_process(error):
+        return RunError(f"{lost} with `research resume RUN`")
     if isinstance(error, OverflowError):
         return UserError(f"a number is too large ({text}): use smaller numbers in the options")
     if isinstance(error, RecursionError):

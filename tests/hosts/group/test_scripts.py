@@ -61,6 +61,41 @@ def test_two_processes_train_one_run_and_refuse_different_ones(tmp_path, metrics
     assert metrics(config.parent)[-1]["step"] == 3
 
 
+WAITING = """
+import os, signal, threading
+from research.hosts.group import processes
+processes.initialize(cpu_devices=1)
+processes.barrier("start")
+if processes.is_first():
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(75))
+    threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGTERM)).start()
+processes.barrier(f"only of process {processes.index()}")
+"""
+
+
+@pytest.mark.distributed
+def test_a_wait_handles_a_signal_and_names_a_lost_process_in_one_sentence():
+    group = {"RESEARCH_COORDINATOR": f"127.0.0.1:{free_port()}", "RESEARCH_PROCESSES": "2"}
+    environment = os.environ | group | {"PYTHONPATH": str(PACKAGE.parent)}
+    first, second = (
+        subprocess.Popen(
+            [sys.executable, "-c", WAITING],
+            env=environment | {"RESEARCH_PROCESS": number},
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for number in "01"
+    )
+    try:
+        first.communicate(timeout=60)
+        output = second.communicate(timeout=60)[1]
+    finally:
+        first.kill()
+        second.kill()
+    assert (first.returncode, second.returncode) == (75, 1)
+    assert "error: another process has ended" in output and "Traceback" not in output
+
+
 @pytest.fixture
 def task_of_srun(monkeypatch, tmp_path):
     """Makes this process one of two, which has used JAX."""

@@ -296,7 +296,7 @@ class _Copy(_Upload):
         """Copies the last state, if all processes are here within `patience` seconds (None: the
         usual time). Raises RunError if that fails."""
         try:
-            failures.wait_for(lambda: barrier("last copy", patience))
+            barrier("last copy", patience)
         except TimeoutError, RuntimeError:
             raise RunError("another process has ended, or does not answer") from None
         self._is_ending.set()
