@@ -20,6 +20,7 @@ STANDING = (
     "uneven-examples",
     "fewer-layers",
     "omitted-text",
+    "lost-transform",
 )
 """Risks that follow from a run's settings. Their acceptance stays in these settings."""
 

@@ -10,6 +10,7 @@ import json
 import uuid
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from types import FunctionType
@@ -352,22 +353,19 @@ class ArraysConfig:
         return Preparation(*transforms, self.inputs, self.target)
 
 
-def preparation_of_records(config: object) -> Preparation | None:
-    """Returns the steps that new records need, if held-out examples get a transform.
+def preparation_of_records(config: object) -> Preparation:
+    """Returns the steps that new records need, given that held-out examples get a transform.
 
     Raises UserError if this process does not have that function.
     """
-    if not isinstance(config, ArraysConfig) or config.evaluation_transform is None:
-        return None
-    try:
-        return Preparation(
-            None, value_of(config.evaluation_transform), config.inputs, config.target
-        )
-    except UserError:
-        raise UserError(
-            "new records need the `evaluation_transform` of this run, which only the program that "
-            "started it had: transform them yourself, and call `research.load(RUN).model(inputs)`"
-        ) from None
+    if isinstance(config, ArraysConfig):
+        with suppress(UserError):
+            transform = value_of(config.evaluation_transform)
+            return Preparation(None, transform, config.inputs, config.target)
+    raise UserError(
+        "new records need the `evaluation_transform` of this run, which only the code of its data "
+        "has: transform them yourself, and call `research.load(RUN).model(inputs)`"
+    )
 
 
 def usual_size_of(config: object) -> float:

@@ -252,6 +252,8 @@ class Dataset:
     """Digests of the files alone, without any setting: of all together, and of each one."""
     is_decontaminated: bool = field(default=False, kw_only=True)
     """Whether held-out passages were left out, because they occur in training."""
+    is_transformed: bool = field(default=False, kw_only=True)
+    """Whether held-out examples get a user's transform, which the schema cannot describe."""
 
     def __post_init__(self) -> None:
         """Adds the couplings that the source of the training examples states, and the schema."""
@@ -307,6 +309,8 @@ class Dataset:
         if self.raw_digest:
             content["raw_digest"] = self.raw_digest
             content["has_file_digests"] = PARTIAL not in self.raw_digest
+        if self.is_transformed:
+            content["is_transformed"] = True
         if self.couplings:
             content["couplings"] = [coupling.reason for coupling in self.couplings]
         assert self.schema is not None

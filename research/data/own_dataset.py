@@ -206,6 +206,7 @@ def own_dataset(
         ),
         labels=given.labels if len(given.labels) == classes else (),
         units=units,
+        is_transformed=evaluation_transform is not None,
     )
     if not is_private:
         return data

@@ -18,7 +18,7 @@ from flax import nnx
 
 from research.base.destinations import writing
 from research.base.file_status import exists
-from research.base.risks import accepting
+from research.base.risks import accepting, refuse_unless_accepted
 from research.base.run_config import RunConfig
 from research.data.federated.one_site import Texts, site_schema, site_tokenizer
 from research.data.schema import TableInputs, TokenInputs, Values
@@ -111,7 +111,8 @@ def export(
             place (None: those of the data).
         mesh: the devices onto which the weights are read, as in `load`.
         accept: the names of risks to accept, beside those in the run's settings. A private model
-            whose ε does not hold needs `simulated-privacy`.
+            whose ε does not hold needs `simulated-privacy`. A model whose data have an
+            `evaluation_transform` needs `lost-transform`, unless your own `function` applies it.
         module: the run's `module` after your own loop has trained it further. The export then has
             its weights. This works for `transformers` and for adapters, but not in the format jax.
 
@@ -162,10 +163,12 @@ def export(
         model = OwnWeights.of(loaded, schema)
         model.take(module, has_adapter=experiment.adapter is not None)
         name = f"your own steps after {name}"
-    with (
-        accepting_in(folder.path, [*experiment.run.accept, *accept]) as met,
-        _exporting(destination, folder, f"{name} {kind}", guarantee, experiment),
-    ):
+    with contextlib.ExitStack() as stack:
+        met = stack.enter_context(accepting_in(folder.path, [*experiment.run.accept, *accept]))
+        _check_transform(model, function)
+        stack.enter_context(
+            _exporting(destination, folder, f"{name} {kind}", guarantee, experiment)
+        )
         if kind != "for JAX":
             tokenizer = read_tokenizer(folder) if has_tokenizer(folder) else None
             if only_adapter:
@@ -219,6 +222,18 @@ def _check_options(is_named: bool, only_adapter: bool, format: Format) -> None:
     if is_named and (only_adapter or format == "huggingface"):
         other = "--only-adapter" if only_adapter else "--format huggingface"
         raise UserError(f"--function and --inputs are for --format jax: leave {other} out")
+
+
+def _check_transform(model: TrainedModel, function: str | Function | None) -> None:
+    """Raises UserError if an export would lack a transform. That is code in Python, which no format
+    can hold, and the schema would say that the model takes raw records."""
+    is_method = function is None or (isinstance(function, str) and function.isidentifier())
+    if model.is_transformed and is_method:
+        refuse_unless_accepted(
+            "lost-transform",
+            "the model takes the results of `evaluation_transform`, and an export lacks that step",
+            "give a --function that transforms its inputs in JAX, with raw examples as --inputs",
+        )
 
 
 def _kind_of(

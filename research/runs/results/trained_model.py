@@ -18,7 +18,7 @@ from research.algorithms import Functions
 from research.algorithms.own_loss import TreeModule, Trees
 from research.base import Tree
 from research.base.plain_text import printable
-from research.data.arrays import preparation_of_records, usual_size_of
+from research.data.arrays import ArraysConfig, preparation_of_records, usual_size_of
 from research.data.new_records import NewRecords, has_other_scale
 from research.data.readers.table import Decimal, ReadOptions
 from research.data.schema import Schema
@@ -80,11 +80,14 @@ class TrainedModel:
         step: int,
         schema: Callable[[], Schema] = Schema,
         data: object = None,
+        is_transformed: bool = False,
     ):
         """`schema()` is called when the schema is first needed. `data` is the config of the run's
-        data, whose transform new records get."""
+        data, which has the transform for new records if the run's data are transformed."""
         self.step = step
         """Number of training steps."""
+        self.is_transformed = is_transformed
+        """Whether its inputs are the results of the user's `evaluation_transform`."""
         self._functions = functions
         self._mesh = mesh
         self._state = state
@@ -104,7 +107,11 @@ class TrainedModel:
     def of(cls, loaded: LoadedRun, schema: Callable[[], Schema]) -> Self:
         """Returns the model of a loaded checkpoint."""
         data = loaded.experiment.data
-        return cls(loaded.functions, loaded.mesh, loaded.state, loaded.step, schema, data)
+        has_transform = isinstance(data, ArraysConfig) and data.evaluation_transform is not None
+        is_transformed = has_transform or loaded.data.get("is_transformed", False)
+        return cls(
+            loaded.functions, loaded.mesh, loaded.state, loaded.step, schema, data, is_transformed
+        )
 
     def __call__(self, inputs: Tree) -> Tree:
         """Returns the outputs for `inputs` [examples, ...], such as the logits of classes.
@@ -216,7 +223,7 @@ class TrainedModel:
             keep=columns,
             options=options,
             with_targets=with_targets,
-            preparation=preparation_of_records(self._data),
+            preparation=preparation_of_records(self._data) if self.is_transformed else None,
             usual_size=self._usual_size,
         )
 

@@ -7,19 +7,21 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
+import jax
 import numpy as np
 import optax
 import pandas as pd
 import pytest
 from flax import nnx
 from PIL import Image
+from safetensors.numpy import load_file
 from scipy import special, stats
 from sklearn import metrics
 
 import research
 from research import Adam, CSVConfig, Experiment, ImageFolderConfig, MLPConfig, RunConfig
 from research.algorithms import DPSGD, BatchEnsemble, DeepEnsemble, DiLoCo, FedAvg, FedPer
-from research.data import Natural
+from research.data import Natural, own_dataset
 from research.errors import UserError
 from research.run_folder.pages.html_page import content_of
 from research.runs.results.export import export
@@ -364,6 +366,36 @@ def test_new_records_get_the_transform_of_held_out_examples(tmp_path):
     np.savez(tmp_path / "new.npz", inputs=x[40:], targets=y[40:])
     loss = research.evaluate(run, file=tmp_path / "new.npz")["loss"]
     assert loss == pytest.approx(research.evaluate(run)["loss"], rel=1e-5)
+
+    folder = tmp_path / "model"
+    with pytest.raises(UserError, match="lacks that step: give a --function.*lost-transform"):
+        research.export(run, folder)
+    assert not folder.exists()
+    research.export(run, folder, function=lambda module, raw: module(raw / 50 - 1), inputs=x)
+    function = jax.export.deserialize(bytearray((folder / "function.jax").read_bytes()))
+    logits = function.call(load_file(folder / "weights.safetensors"), x)["outputs"]
+    np.testing.assert_allclose(special.softmax(logits, axis=1), expected, rtol=1e-5)
+    research.export(run, folder, accept="lost-transform")
+    assert "evaluation_transform" in (folder / "risks.json").read_text()
+
+
+@dataclass(frozen=True)
+class ShrunkData:
+    batch: int = 8
+
+    def load(self):
+        x = np.random.default_rng(0).uniform(0, 100, (40, 3)).astype("float32")
+        examples = x, (x[:, 0] > 50).astype(int)
+        return own_dataset(examples, 0.2, transform=shrunk, evaluation_transform=shrunk)
+
+
+def test_the_transform_in_a_data_class_is_not_lost_in_silence(tmp_path):
+    experiment = Experiment(model=research.LinearConfig(), data=ShrunkData())
+    run = research.train(experiment, steps=1, directory=tmp_path / "run")
+    with pytest.raises(UserError, match="need the `evaluation_transform` of this run"):
+        run.predict(np.full((2, 3), 70, np.float32))
+    with pytest.raises(UserError, match="lost-transform"):
+        research.export(run, tmp_path / "model")
 
 
 def test_an_empty_row_of_a_workbook_shifts_no_prediction(loaded, tmp_path):
