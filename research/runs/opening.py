@@ -439,10 +439,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
         setup = prepare(as_new_run(with_fixed_start(experiment)))
     choose_kernels(setup)
     check_no_rare_classes(setup.data)
-    check_trainable(setup.training, setup.experiment.algorithm)
-    check_evaluation(setup)
-    check_ignored_label(setup)
-    check_weights_of_loss(setup)
+    check_model_and_loss(setup)
     setup.training.check_new_run()
     setup = _checked(setup)
     _ = setup.training.batches  # raises UserError if the data is too small
@@ -455,10 +452,25 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
             architecture = model.architecture(learner.specification)
             on_process_0(lambda: architecture.compare(find_model(place)))
     check_repeated_examples(setup)
+    check_examples(setup)
+    return setup
+
+
+def check_model_and_loss(setup: RunSetup) -> None:
+    """Raises UserError if a new run, or a site of a federation, would minimize another loss than
+    its user has meant."""
+    check_trainable(setup.training, setup.experiment.algorithm)
+    check_evaluation(setup)
+    check_ignored_label(setup)
+    check_weights_of_loss(setup)
+
+
+def check_examples(setup: RunSetup) -> None:
+    """Raises UserError if ε or the scores would be wrong. The server of a federation has no
+    examples, so it leaves these checks to its sites."""
     check_influence(setup)
     check_private_estimates(setup)
     check_held_out_copies(setup)
-    return setup
 
 
 def _check_repeated_data(run_setup: RunSetup, repeated: RunFolder) -> None:

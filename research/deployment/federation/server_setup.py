@@ -26,14 +26,10 @@ from research.experiment import Experiment
 from research.learner import Learner
 from research.privacy.keys import KEY_BYTES
 from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
+from research.runs.opening import check_model_and_loss
 from research.runs.preparation.initial_weights import fitting_weights, without_adapters
 from research.runs.preparation.pretrained_inputs import check_tokenizer
-from research.runs.preparation.setup import (
-    RunSetup,
-    check_trainable,
-    mixes_conversations,
-    tune_process,
-)
+from research.runs.preparation.setup import RunSetup, mixes_conversations, tune_process
 
 
 def setup_of_server(
@@ -79,7 +75,7 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
         check_tokenizer(base, setup.data)
         _check_base(base, training.functions.single)
     with jax.set_mesh(setup.mesh):
-        check_trainable(training, experiment.algorithm)
+        check_model_and_loss(setup)
         if mixes_conversations(training.functions.single):
             raise UserError(
                 "the model reads no `documents`, so packed conversations would see each other: "

@@ -43,8 +43,9 @@ class Federation:
     def folder(self, name):
         return FederationFolder.read(self.places[name])
 
-    def start(self, name, before=lambda question: None, trainer=None, mesh=None):
-        """Starts a site, which calls `before` with each question."""
+    def start(self, name, before=lambda question: None, trainer=None, mesh=None, patience=30):
+        """Starts a site, which calls `before` with each question. It gives up after `patience`
+        seconds without the server."""
         asked = self.asked[name]
 
         class Watched(Site):
@@ -57,7 +58,7 @@ class Federation:
 
         def work():
             try:
-                site.take_part(30)
+                site.take_part(patience)
             except Exception as error:
                 self.errors[name] = str(error)
 

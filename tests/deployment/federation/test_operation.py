@@ -12,6 +12,7 @@ import pytest
 
 pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
 
+from research.aggregation import Median
 from research.deployment.federation import connection, final_model
 from research.deployment.federation.at_server import sites
 from research.deployment.federation.at_server.rounds import Journal
@@ -72,7 +73,8 @@ def test_damaged_fingerprints_do_not_switch_off_the_check_of_the_data(tables, tm
 @pytest.mark.exhaustive
 @pytest.mark.flaky(reruns=1)
 def test_nan_other_data_and_absence_at_the_end(tables, tmp_path, capsys):
-    federation = Federation(tables, tmp_path / "f", experiment_of(tables, 4), NAMES)
+    robust = experiment_of(tables, 4, weighting="uniform", aggregate=(Median(byzantine=0),))
+    federation = Federation(tables, tmp_path / "f", robust, NAMES)
     flipped = tmp_path / "flipped.csv"
     flipped.write_text(federation.files["south"].read_text().replace("yes", "no", 1))
 

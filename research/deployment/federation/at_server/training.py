@@ -34,6 +34,7 @@ from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.round import ClientResults, FederatedState, UpdateSums
 from research.algorithms.functions import State
 from research.base.file_status import exists
+from research.base.plain_text import listed
 from research.data import Source
 from research.data.federated.cohorts import EMPTY
 from research.deployment.federation.at_server.rounds import Journal, Rounds
@@ -61,7 +62,10 @@ from research.privacy.noise import KEY
 
 ANSWERED = "sums/answered"
 """Name of the array that is 0 if a site's local steps gave numbers that are not finite."""
-NOT_FINITE = "its update is not finite, so it does not count"
+
+
+class NotFinite(ValueError):
+    """The answer of a site whose local steps gave numbers that are not finite."""
 
 
 def read_update(like: ClientResults, site: int, answer: SiteMessage) -> SiteMessage:
@@ -71,7 +75,7 @@ def read_update(like: ClientResults, site: int, answer: SiteMessage) -> SiteMess
     check_arrays(answer.arrays, like)
     numbers = [answer.arrays[name] for name in (ANSWERED, "sums/weight", "separate/weight")]
     if not any(number.any() for number in numbers):
-        raise ValueError(NOT_FINITE)
+        raise NotFinite("its update is not finite, so it does not count")
     if not all((number == 1).all() for number in numbers):
         raise ValueError("it must count as one client, or as none")
     return answer
@@ -214,6 +218,8 @@ class DeployedTraining(FederatedTraining):
         self.without_test: set[int] = set()
         """The sites that have evaluated their validation split in place of a test split."""
         self._journal, self._failed = Journal(folder), 0
+        self._not_finite: list[int] = []  # the site of each such update, in this start
+        self._num_rounds = 0  # of this start
         self._sites_add_noise = isinstance(self.algorithm, ExamplePrivacy)
         self.gets_losses = not self._sites_add_noise
         """Whether sites send the losses of evaluations."""
@@ -285,13 +291,36 @@ class DeployedTraining(FederatedTraining):
             metadata["release"] = list(self.account.event)
         # With Poisson sampling, a round has room for more clients.
         questions = self._questions("train", metadata, state, clients[clients != EMPTY])
-        return self._sites.ask(questions, self._read_update, needed, self._round_seconds)
+        answers = self._sites.ask(questions, self._read_update, needed, self._round_seconds)
+        self._num_rounds += 1
+        self._check_finite(step)
+        return answers
+
+    def _check_finite(self, step: int) -> None:
+        """Raises RunError if a simulation would not go on without the updates that were not finite.
+        Its metrics cannot tell such a site from an absent one."""
+        if not self._not_finite:
+            return
+        names = listed(sorted({self._sites.names[site] for site in self._not_finite}), 5)
+        if not self.functions.round.tolerates_faults:
+            raise RunError(
+                f"round {step + 1}: the update of {names} is not finite, so the model cannot learn "
+                "from these data: let their owner read the site's log, and then submit an "
+                "experiment with a lower learning rate, or `research federate revoke` the site"
+            )
+        if reason := self.functions.round.too_many_faults(len(self._not_finite), self._num_rounds):
+            raise RunError(f"at {names}, {reason}")
 
     def _read_update(self, site: int, answer: SiteMessage) -> SiteMessage:
         """Is `read_update`, with zeros for the frozen arrays, which a site omits."""
+        like = self._sent.take(self._results) if self._sent.frozen else self._results
+        try:
+            read_update(like, site, answer)
+        except NotFinite:
+            self._not_finite.append(site)
+            raise
         if not self._sent.frozen:
-            return read_update(self._results, site, answer)
-        read_update(self._sent.take(self._results), site, answer)
+            return answer
         self._sites.has_frozen.add(site)
         zeros = {
             name_of(path): np.broadcast_to(np.zeros((), like.dtype), like.shape)

@@ -76,7 +76,7 @@ from research.deployment.federation.receipt import (
 )
 from research.deployment.federation.secure_sums import Declined, SecureSite, secure_stage, text_of
 from research.deployment.federation.submissions import FIRST, SUBMISSION, store
-from research.errors import RunError, UserError, in_one_line
+from research.errors import Diverged, RunError, UserError, in_one_line
 from research.experiment import MeshConfig
 from research.hosts.group.log import errors_as_warnings, inform, inform_once, log, warn_of_failure
 from research.learner.evaluation.totals import means
@@ -313,8 +313,11 @@ class Site:
         self._agreement = Agreement(self._experiment, len(folder.sites), not folder.evaluates)
         if trainer is not None:
             check_trainer(self._experiment)
-        self._data = SiteData(folder, self._experiment, data, self._policy)
+        tune_process(self._experiment)
+        self._mesh = mesh or default_mesh(self._experiment)
+        self._data = SiteData(folder, self._experiment, data, self._policy, self._mesh)
         self._model: SiteModel | None = None
+        self._failed_check = ""  # in a round that this site has answered with zeros
         self._charged = 0  # steps in the ledger of all experiments
         self._violations: tuple[str, ...] = ()
         algorithm = federated(self._experiment)
@@ -325,8 +328,6 @@ class Site:
             algorithm.check_delta(self.examples["train"])
             self._ledger = ledger_of(folder.path, self._experiment)
         self._check_guarantee()
-        tune_process(self._experiment)
-        self._mesh = mesh or default_mesh(self._experiment)
         if (devices := self._mesh.build()).size > 1:
             log(f"this site trains on the mesh {describe(devices)}")
             if self._data.has_schema:  # a mistake shows before the server waits for this site
@@ -402,6 +403,8 @@ class Site:
         self._policy, self._total, self._charged = policy, policy.total(self._folder), 0
 
     def _answer(self, question: SiteMessage) -> bytes:
+        if self._failed_check:
+            raise Diverged(self._failed_check)
         if "refused" in question.metadata:
             warn_of_failure(
                 f"the server refused the last answer: {question.metadata['refused']!r:.300}"
@@ -505,7 +508,8 @@ class Site:
 
     def _update(self, question: SiteMessage, epsilon: Any) -> bytes:
         """Returns the answer to a round, after which `epsilon` is spent."""
-        arrays = self._model_for(question).train(question)
+        model = self._model_for(question)
+        arrays = model.train(question)
         number, every = int(question.metadata["round"]) + 1, self._experiment.run.log_every
         if number in (1, self._experiment.run.steps) or number % every == 0:
             log(f"round {number} of {self._experiment.run.steps}")
@@ -515,9 +519,14 @@ class Site:
             what = "the change of the model, with noise" if has_update else "nothing but the round"
         if not arrays[ANSWERED]:
             what = "zeros, because the update is not finite"
+            # With privacy, no error may depend on the examples.
+            is_private = privacy_of(self._experiment) is not None
+            if not is_private and (complaint := model.failed_check(question)):
+                self._failed_check = f"round {number}: {complaint}: correct the examples"
             warn_of_failure(
-                f"the update of round {number} is not finite, and does not count: look "
-                "for extreme values in --data, or for a fault in --trainer"
+                self._failed_check
+                or f"the update of round {number} is not finite, and does not count: look for "
+                "extreme values in --data, or for a fault in --trainer"
             )
         spent = {"epsilon": epsilon} if isinstance(epsilon, float) else {}
         return self._record(SiteMessage("update", {"round": number - 1}, arrays), what, **spent)

@@ -16,14 +16,14 @@ import numpy as np
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base.file_status import exists
 from research.base.private_folders import write_private
-from research.base.risks import accepting
 from research.data import Dataset, read_rows
 from research.data.dataset import SPLITS
 from research.data.federated.one_site import check_counts, read_site
-from research.data.files.finder import refuse_leaks
 from research.data.schema_report import SHOWS_COUNTS, short_form
 from research.deployment.federation.at_site.columns import differences
+from research.deployment.federation.at_site.ledger import count_updates
 from research.deployment.federation.at_site.policy import Policy, Refusal
+from research.deployment.federation.at_site.site_model import setup_of_site
 from research.deployment.federation.final_model import write_schema
 from research.deployment.federation.first_round import (
     AGREED_SCHEMA,
@@ -36,20 +36,29 @@ from research.deployment.federation.keys import SIGNING
 from research.deployment.federation.messages import digest_of_arrays, to_arrays
 from research.deployment.federation.submissions import home_of
 from research.errors import UserError
-from research.experiment import Experiment
+from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import inform, log
 from research.privacy.keys import KEY_BYTES, derive
-from research.run_folder.storage.risk_records import record_risks
+from research.run_folder.storage.risk_records import accepting_in, record_risks
+from research.runs.opening import check_examples, check_model_and_loss
 from research.runs.preparation.saved_experiment import SCHEMA
+
+ONLY_DATA = "only whoever ran `prepare` can change settings"
 
 
 class SiteData:
     """The examples in a site's file or folder."""
 
     def __init__(
-        self, folder: FederationFolder, experiment: Experiment, file: Path, policy: Policy
+        self,
+        folder: FederationFolder,
+        experiment: Experiment,
+        file: Path,
+        policy: Policy,
+        mesh: MeshConfig,
     ):
         """Raises UserError if the examples do not fit the experiment or the policy."""
+        self._mesh = mesh
         self._folder, self._file, self._policy = folder, file, policy
         self._is_private = isinstance(experiment.algorithm, ExamplePrivacy)
         self.experiment = with_agreed_schema(experiment, folder.path)
@@ -109,10 +118,8 @@ class SiteData:
         with _only_data_can_change():
             data = read_site(self.experiment.data, self._file, self._min_examples)
             self.dataset = self._by_unit(data)
-            is_new = not exists(self._folder.path / SCHEMA)
-            with accepting([*self.experiment.run.accept, *self._folder.accept]) as met:
-                refuse_leaks(data.notes if is_new else ())
-        record_risks(self._folder.run, met, 0)
+        if not count_updates(self._folder.path):
+            self._check_as_a_new_run()
         for subject, text in short_form(self.dataset, is_private=self._is_private):
             if subject in ("files", "records", "fields", "dropped", "note"):
                 log(f"{subject}: {text.removesuffix(SHOWS_COUNTS)}")
@@ -122,10 +129,27 @@ class SiteData:
                 inform(f"{self._folder.owner}: {found[name]}")
             self._differing = list(found)
             self._policy.check_columns(self._differing)
-        if is_new:  # the server may refuse other data
+        if not exists(self._folder.path / SCHEMA):  # the server may refuse other data
             write_schema(self._folder, self.dataset)
         self.violations = self.dataset.privacy_violations("example")
         self.follow(self._policy)
+
+    def _check_as_a_new_run(self) -> None:
+        """Raises Refusal for a model or for examples that a simulation would refuse."""
+        folder = self._folder
+        accept = (*self.experiment.run.accept, *folder.accept)
+        experiment = self.experiment.replace({"run.accept": accept, "mesh": self._mesh})
+        number = folder.sites.index(folder.owner)
+        largest = len(self.dataset.train)
+        setup = setup_of_site(experiment, self.dataset, folder.sites, number, largest)
+        with accepting_in(folder.run.path, accept) as met:
+            try:
+                check_model_and_loss(setup)
+                check_examples(setup)
+            except UserError as error:
+                told = "its checks of the model and the examples have failed, and its log says why"
+                raise Refusal(f"{error} ({ONLY_DATA})", told) from None
+        record_risks(folder.run, met, 0)
 
     def follow(self, policy: Policy) -> None:
         """Takes the current `policy`. Raises Refusal if the examples do not fit it."""
@@ -141,7 +165,7 @@ def _only_data_can_change() -> Iterator[None]:
         yield
     except UserError as error:
         raise Refusal(
-            f"{error} (change your data: only whoever ran `prepare` can change settings)",
+            f"{error} (change your data: {ONLY_DATA})",
             "its data do not fit the columns, classes or splits of the experiment",
         ) from None
 

@@ -19,13 +19,18 @@ import numpy as np
 
 from research.aggregation import Clip
 from research.algorithms.federated.engine.base import FederatedAlgorithm
-from research.algorithms.federated.engine.example_privacy import ExamplePrivacy, without_count
+from research.algorithms.federated.engine.example_privacy import (
+    NOT_FINITE,
+    ExamplePrivacy,
+    without_count,
+)
 from research.algorithms.federated.engine.functions import (
     FederatedFunctions,
     FederatedTraining,
     split_client_info,
 )
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
+from research.algorithms.private.engine.base import why_failed
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.base.private_folders import write_private
@@ -46,11 +51,12 @@ from research.deployment.federation.secure_sums import secure_stage, to_integers
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
-from research.hosts.group.log import warn_of_cost
+from research.hosts.group.log import inform_once, warn_of_cost
 from research.learner import Batch
 from research.learner.stack import replica_at
 from research.parallel.spmd.compilation import compiler_options
 from research.privacy.keys import KEY_BYTES, NOISE, SimulatedKeys
+from research.runs.loop.probe import Probe
 from research.runs.preparation.kernels import choose_kernels
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.trained_model import TrainedModel
@@ -87,6 +93,15 @@ def _of_one_site(algorithm: FederatedAlgorithm) -> FederatedAlgorithm:
         clipped = (*getattr(algorithm, "aggregate", ()), Clip(privacy.clip))
         settings |= {"privacy": None, "sampling": "uniform", "aggregate": clipped}
     return replace(algorithm, **settings)
+
+
+def setup_of_site(
+    experiment: Experiment, data: Dataset, names: tuple[str, ...], number: int, largest: int
+) -> RunSetup:
+    """Returns the setup of a simulation in which only this site has examples. The arguments are
+    those of `SiteModel`."""
+    experiment = replace(experiment, algorithm=_of_one_site(federated(experiment)))
+    return RunSetup(experiment, experiment.mesh.build(), data_of_site(data, names, number, largest))
 
 
 class SiteFunctions(FederatedFunctions):
@@ -128,9 +143,8 @@ class SiteModel:
         self.largest, self._number, self._states = largest, number, states
         self._secure = secure_stage(federated(experiment))
         algorithm = _of_one_site(federated(experiment))
-        self.mesh = experiment.mesh.build()
-        of_site = data_of_site(data, names, number, largest)
-        setup = RunSetup(replace(experiment, algorithm=algorithm), self.mesh, of_site)
+        setup = setup_of_site(experiment, data, names, number, largest)
+        self.mesh = setup.mesh
         training = setup.training
         assert isinstance(training, FederatedTraining)
         functions = SiteFunctions(algorithm, training.setup)
@@ -158,9 +172,7 @@ class SiteModel:
         """Trains for one round, and returns the arrays that the server needs."""
         step = int(question.metadata["round"])
         state = self._state(question)
-        info, batches = split_client_info(
-            self._training.batches.of_clients(step, np.array([self._number]))
-        )
+        info, batches = split_client_info(self._batch_of(question))
         with jax.set_mesh(self.mesh):
             results, client_state = self._local_steps(state, info, batches)
         self._keep(step, client_state, int(question.metadata["oldest"]))
@@ -171,6 +183,19 @@ class SiteModel:
             integers = to_wide_integers(results.sums.updates, self._weight, self._per_round)
             self._keep_for_sum(step, integers)
         return to_arrays(sent_results(self._training.algorithm, results))
+
+    def _batch_of(self, question: SiteMessage) -> Batch:
+        step = int(question.metadata["round"])
+        return self._training.batches.of_clients(step, np.array([self._number]))
+
+    def failed_check(self, question: SiteMessage) -> str | None:
+        """Returns the message of a guard of the model that the examples of a round fail."""
+        probe = Probe(self._functions)
+        with jax.set_mesh(self.mesh):
+            if not probe.learner.traits.has_checks:
+                return None
+            state = jax.device_put(self._state(question))
+            return probe.failed_check(state, self._batch_of(question))
 
     def _local_steps(
         self, state: FederatedState, info: Batch, examples: Batch
@@ -279,6 +304,10 @@ class SiteModel:
 class PrivateSiteModel(SiteModel):
     """The site's client, which gets a new secret for each update."""
 
+    _dropped = 0.0
+    """Number of examples whose gradients were not finite in the `_steps` of this start."""
+    _steps = 0
+
     def _local_steps(
         self, state: FederatedState, info: Batch, examples: Batch
     ) -> tuple[ClientResults, Tree]:
@@ -289,6 +318,14 @@ class PrivateSiteModel(SiteModel):
             key = SimulatedKeys(algorithm.seed).at(int(state.step), NOISE)
         size = sum(leaf.size for leaf in jax.tree.leaves(state.parameters))
         secret = algorithm.secret_of(key, self._number, size)
-        results = without_count(self._run(state, info, secret[None], examples)[0])
+        results = self._run(state, info, secret[None], examples)[0]
+        self._dropped += float(results.sums.metrics.extras.statistics[NOT_FINITE])
+        self._steps += algorithm.steps_per_round
+        q = algorithm.sampling_probability
+        expected = q * len(self._training.data.train)
+        # Only the owner may learn this. A site that left would tell the server about its examples.
+        if reason := why_failed(self._dropped, self._steps, expected, q):
+            inform_once(reason)
+        results = without_count(results)
         withheld = jax.tree.map(np.zeros_like, results.sums.metrics)
         return results._replace(sums=results.sums._replace(metrics=withheld)), ()
