@@ -22,7 +22,8 @@ from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.gradients import step
 from research.parallel.spmd.compilation import compile_program
-from tests.laws import random_models, random_programs
+from tests.laws.random_steps import blocks
+from tests.laws.random_steps.grammar import of_blocks
 
 ROWS, TOKENS, WIDTH, WORDS, LAYERS = 4, 2048, 256, 16_384, 2
 cross_entropy = optax.softmax_cross_entropy_with_integer_labels
@@ -143,34 +144,25 @@ def test_shares_of_a_block_s_input_cost_no_all_gather_of_its_gradient():
     assert cost.payload // (4 * ROWS * TOKENS * WIDTH) <= 4 * LAYERS + 1
 
 
-LEFT_OUT = {"sorted", "ragged", "psum", "linen"}
-"""Idioms that sort the tokens of all devices as they are written, or that only a run can call."""
-
-
 def assert_no_growth_of(program, monkeypatch):
-    """Compiles a random program at real sizes, with 2 and with 4 or 8 devices along its batch."""
+    """Compiles a program at real sizes, with 2 and with 4 or 8 devices along its batch."""
     for name, size in {"LENGTH": TOKENS, "WIDTH": WIDTH, "WORDS": WORDS}.items():
-        monkeypatch.setattr(random_models, name, size)
-    idioms = tuple(idiom for idiom in program.idioms if idiom not in LEFT_OUT)
-    layers = 4 if program.layout[0] in ("interleaved", "zb-v") else 2  # one for each chunk
-    model = nnx.eval_shape(lambda: random_models.Network(idioms, layers, nnx.Rngs(0)))
+        monkeypatch.setattr(blocks, name, size)
+    model = nnx.eval_shape(lambda: blocks.Network(program.idioms, program.layers, nnx.Rngs(0)))
     graph, weights, rest = nnx.split(model, nnx.Param, ...)
     rest = jax.tree.map(lambda x: jnp.ones(x.shape, x.dtype), rest)
 
     def loss(w, tokens):
         outputs = nnx.merge(graph, w, rest, copy=True)(tokens, tokens[:, :12] / WORDS)
-        total, count, metrics = random_models.loss(outputs, {"targets": tokens})
+        total, count, metrics = blocks.loss(outputs, {"targets": tokens})
         return total / count, metrics
 
     options = {"weights": jax.tree.map(lambda w: floats(*w.shape), weights), "blocks": "blocks"}
-    for word in program.layout:
-        settings = {} if word == "three" else random_programs.LAYOUTS[word]
-        options |= {path.partition(".")[2]: value for path, value in settings.items()}
-    if options.pop("scan", False):
-        options["remat"] = "none"
+    options |= program.layout
+    mesh = options.pop("mesh")
     # For fewer tokens than a table has rows, XLA rightly sends the rows in place of the table.
     options["rows"] = ROWS * options.get("microbatches", 1)
-    axes = [a for a in ("stage", "tensor", "context", "data", "fsdp") if options.pop(a, None)]
+    axes = [a for a in ("stage", "tensor", "context", "data", "fsdp") if a in mesh]
     growing = "data" if "data" in axes else "fsdp"
     fixed = {axis: 2 for axis in axes[:1] if axis != growing}  # 8 devices allow only one
     meshes = (fixed | {growing: n} for n in (2, 4 if fixed else 8))
@@ -179,10 +171,18 @@ def assert_no_growth_of(program, monkeypatch):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    "number", [1, 5, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (0, 2, 3, 4))]
+    "program",
+    [
+        "flag+unet micro+zero2 sgd 2",
+        "recurrence+unused+while+custom_jvp+spread remat sgd 2",
+        "maximum+unused+encoder+head interleaved sgd 4",
+        "recurrence+associative+array+cond+spread zb-v+data sgd 4",
+        "inject+convolution+while+tied+encoder+values zb-v+remat sgd 4",
+        "custom_jvp+inject+key+booleans micro sgd 2",
+    ],
 )
-def test_nothing_grows_in_a_random_program(number, monkeypatch):
-    assert_no_growth_of(random_programs.draw("growth", number), monkeypatch)
+def test_nothing_grows_in_a_program_with_many_idioms(program, monkeypatch):
+    assert_no_growth_of(of_blocks(program), monkeypatch)
 
 
 @pytest.mark.exhaustive

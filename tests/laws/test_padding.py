@@ -21,7 +21,7 @@ from research.parallel.gradients import engine, padding_probe
 from research.parallel.gradients.padding_probe import Probe, Saving
 from research.parallel.jaxprs.surroundings import Capacities, Capacity, Padding
 from research.parallel.padding import program, steps
-from tests.laws.padded_losses import (
+from tests.laws.random_steps.padded import (
     FORMS,
     HIDING_ATTENTIONS,
     HIDING_HEADS,
@@ -84,14 +84,6 @@ def assert_same_results(loss, forms=FORMS, **options):
             tolerance = 2e-5 * np.abs(np.nan_to_num(expected)).max() + 1e-7
             compare = partial(np.testing.assert_allclose, rtol=0, atol=tolerance)
             compare(actual, expected, err_msg=f"{loss} with padding: {form}")
-
-
-@pytest.mark.slow_cases("1")
-@pytest.mark.fuzz(seeds=[0, 1])
-def test_a_random_loss_with_masks_keeps_its_results(monkeypatch, seed):
-    """The lists have room for all tokens, but hold only those that the proof asks for."""
-    with_capacity(monkeypatch, 1, shares_prefixes=seed % 3 > 0, has_windows=seed % 2 > 0)
-    assert_same_results(PaddedLoss.drawn(seed))
 
 
 HIDING = zip(cycle(HIDING_ATTENTIONS), cycle(HIDING_MIXERS), HIDING_HEADS, cycle(LOOPS))

@@ -17,7 +17,7 @@ from research.data import Quantity
 from research.errors import UserError
 from research.layers import Blocks
 from research.learner.findings import findings
-from tests.laws.random_models import clip_gradient, with_auxiliary_loss
+from tests.laws.random_steps.blocks import clip_gradient, with_auxiliary_loss
 
 X = np.random.default_rng(0).normal(size=(64, 8)).astype(np.float32)
 Y = np.arange(64) % 3

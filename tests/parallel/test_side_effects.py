@@ -7,7 +7,7 @@ import pytest
 
 from research.errors import UserError
 from research.parallel.jaxprs.side_effects import as_scan_body
-from tests.laws.random_models import with_auxiliary_loss, with_slope
+from tests.laws.random_steps.blocks import with_auxiliary_loss, with_slope
 
 
 def derived(x):

@@ -8,8 +8,8 @@ from pathlib import Path
 import jax
 
 import research
-from tests.laws.random_steps.comparison import verdict
-from tests.laws.random_steps.grammar import draw
+from tests.laws.random_steps.comparison import smallest, verdict
+from tests.laws.random_steps.grammar import SUBJECTS, draw
 
 
 def main():
@@ -18,6 +18,8 @@ def main():
     parser.add_argument("count", type=int)
     parser.add_argument("--log", type=Path, required=True, help="a repeated command continues it")
     parser.add_argument("--check", action="store_true", help="also ask each step to check itself")
+    parser.add_argument("--subject", choices=SUBJECTS, help="draw only such steps")
+    parser.add_argument("--shrink", action="store_true", help="log the words that a fault needs")
     options = parser.parse_args()
     research.create_virtual_devices(8)
     options.log.touch()
@@ -26,13 +28,15 @@ def main():
     for seed in range(options.first, options.first + options.count):
         if seed in verdicts:
             continue
-        case = draw(seed)
+        case = draw(seed, options.subject)
         if options.check and case.jit in ("sharded", "research"):
             case = case._replace(habits=(*case.habits, "check"))
         with options.log.open("a") as log:
             # This line stays the last one of its seed if the draw hangs or ends the process.
             print(json.dumps({"seed": seed, "verdict": "ended"}), file=log, flush=True)
             verdicts[seed], detail = verdict(case)
+            if options.shrink and verdicts[seed] in ("wrong", "crashed"):
+                case = smallest(case, verdicts[seed])
             record = {"seed": seed, "verdict": verdicts[seed], "draw": case, "detail": detail}
             print(json.dumps(record), file=log)
         jax.clear_caches()

@@ -3,6 +3,8 @@
 A function here takes the inputs of all calls, and returns the last state and all metrics.
 """
 
+from operator import itemgetter
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -187,3 +189,26 @@ def dp_sgd(problem, batches):
     for batch in batches:
         state, _ = step(state, batch)
     return state, []
+
+
+def run(problem, first, batches):
+    """A run from these `first` parameters and statistics. It differentiates the summed loss of each
+    microbatch, and microbatch m has the rows m, m + parts, ..."""
+    in_run = problem.network.in_run()
+    parts = 1 if in_run.sees_whole_batch else problem.options.get("microbatches", 1)
+    gradient = jax.jit(jax.value_and_grad(in_run.total, has_aux=True))
+    update = jax.jit(problem.optimizer.update)
+    (parameters, statistics), losses = first, []
+    moments = problem.optimizer.init(parameters)
+    for batch in batches:
+        results = []
+        for part in range(parts):
+            rows = jax.tree.map(itemgetter(slice(part, None, parts)), batch)
+            (value, (count, statistics)), own = gradient(parameters, statistics, rows)
+            results.append(jax.device_get((value, count, own)))
+        value, count, summed = jax.tree.map(lambda *terms: sum(terms), *results)
+        gradients = jax.tree.map(np.float32(1 / count).__mul__, summed)
+        updates, moments = update(gradients, moments, parameters)
+        parameters = in_run.after_step(jax.tree.map(np.add, parameters, jax.device_get(updates)))
+        losses.append(np.float32(value / count))
+    return (parameters, statistics), losses

@@ -1,6 +1,7 @@
 """The parts of an ordinary step, which are drawn independently, and the step that they make."""
 
 import random
+import re
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -12,9 +13,17 @@ import numpy as np
 import optax
 from flax import linen, nnx
 
+from tests.laws.random_steps import blocks, expressions, kernels, lookups, padded
 from tests.laws.random_steps.models import LENGTH, MODELS, WITH_TOKENS, WORDS
 
 ROWS = 16
+NETWORKS = {
+    "blocks": blocks.network,
+    "expressions": expressions.network,
+    "kernels": kernels.network,
+    "lookups": lookups.network,
+    "padded": padded.network,
+}
 
 # Libraries: each returns `function(weights, *others)` from a module that holds the weights.
 
@@ -170,6 +179,10 @@ OPTIMIZERS = {
     "muon": optax.contrib.muon(0.02, eps=1e-3),
     "schedule-free": optax.contrib.schedule_free_sgd(0.1),
 }
+OF_ROWS = {f"rows: {name}": each for name, each in lookups.OPTIMIZERS.items()}
+OF_WHOLE_TABLES = {f"tables: {name}": each for name, each in lookups.DENSE_OPTIMIZERS.items()}
+ALL_OPTIMIZERS = OPTIMIZERS | blocks.OPTIMIZERS | OF_ROWS | OF_WHOLE_TABLES
+CLIPPING = {f"clipping: {name}": each for name, each in lookups.CLIPPING.items()}
 
 LAYOUTS = [
     {"mesh": {}},
@@ -186,6 +199,28 @@ LAYOUTS = [
     {"mesh": {"stage": 2, "fsdp": 2}, "schedule": "zb-h1"},
     {"mesh": {"stage": 2, "context": 2}},
 ]
+
+SCHEDULES = ("1f1b", "gpipe", "interleaved", "zb-h1", "zb-v")
+LAYOUT_WORDS = {
+    "plain": {},
+    "scan": {"remat": "none"},
+    "remat": {"remat": "full"},
+    "dots": {"remat": "dots"},
+    **{name: {"stage": 2, "microbatches": 4, "schedule": name} for name in SCHEDULES},
+    "three": {"stage": 3, "microbatches": 3},
+    "lockstep": {"skip_idle": False},
+    "recompute": {"recompute": True},
+    "micro": {"microbatches": 4},
+    **{axis: {axis: 2} for axis in ("data", "tensor", "context")},
+    **{f"zero{n}": {"fsdp": 2, "zero": n} for n in (1, 2, 3)},
+}
+
+
+def layout_of(words):
+    options = {name: value for word in words for name, value in LAYOUT_WORDS[word].items()}
+    axes = [axis for axis in ("stage", "data", "fsdp", "tensor", "context") if axis in options]
+    mesh = {axis: options.pop(axis) for axis in axes}
+    return options | {"mesh": mesh}
 
 
 OF_MANY_MODELS = [
@@ -212,13 +247,14 @@ HABITS = (
 
 class Draw(NamedTuple):
     model: str
+    """One of the `MODELS` or of the `NETWORKS`."""
     layout: dict
     around: tuple[str, ...] = ()
     """The names of the wrappers of the loss, from the inside out."""
     optimizer: str = "sgd"
     habits: tuple[str, ...] = ()
     jit: str = "sharded"
-    """The entry point: `research.jit`, or `research.shard` in one of three `jit`s."""
+    """The entry point: `research.jit`, `research.shard` in one of three `jit`s, or a run."""
     arguments: str | None = None
     """The form of the batch, if the step has `research.jit`."""
     library: str = "jax"
@@ -227,10 +263,23 @@ class Draw(NamedTuple):
     method: str | None = None
     fires: str | None = None
     """The pass that must rewrite the step."""
+    idioms: tuple[str, ...] = ()
+    """The words that choose the parts of a network."""
+    texts: tuple[str, ...] = ()
+    """The expressions of a network."""
+    layers: int = 4
 
 
-def draw(seed):
-    """Returns a step for a method, for a pass, or with wrappers around its loss."""
+def of_blocks(text, jit="run"):
+    """Returns the draw with these idioms, layout, optimizer and number of blocks, as in
+    `x0+unet zb-v+data sgd 4`."""
+    idioms, words, optimizer, layers = text.split()
+    case = Draw("blocks", layout_of(words.split("+")), optimizer=optimizer, jit=jit)
+    return case._replace(idioms=tuple(idioms.split("+")), layers=int(layers))
+
+
+def draw(seed, subject=None):
+    """Returns a step for one of the `SUBJECTS` (None: a drawn one)."""
     choose = random.Random(seed)
     case = Draw(
         model=choose.choice([*MODELS]),
@@ -242,7 +291,10 @@ def draw(seed):
         view=choose.choice([*VIEWS]),
         results=tuple(name for name in RESULTS if choose.random() < 0.5),
     )
-    subject = choose.choice([*METHODS, "padding", "sparse rows", *["wrappers"] * 3])
+    subject = subject or choose.choice([*SUBJECTS, "wrappers", "wrappers", "blocks"])
+    if subject in WITH_NETWORKS:  # the other habits are those of a mean over examples
+        habits = [habit for habit in case.habits if habit in ("MultiSteps", "clipping", "average")]
+        return WITH_NETWORKS[subject](choose, case._replace(habits=tuple(habits), results=()))
     if subject == "dp-sgd":  # it pays for one gradient, and its dropout is secret
         case = without(case, "scan", "two losses", "dropout")._replace(fires="ghost clipping")
     if subject == "stale gradients":  # a worker sends one gradient, whose whole step is scaled
@@ -273,6 +325,142 @@ def draw(seed):
     )
 
 
+def in_a_run(case):
+    """A run has its own step."""
+    return case._replace(jit="run", habits=(), library="jax", view="plain")
+
+
+def with_blocks(choose, case):
+    idioms = choose.sample(blocks.IN_BLOCKS, choose.randint(1, 4))
+    idioms += choose.sample(blocks.BETWEEN_BLOCKS, choose.randint(1, 3))
+    if choose.random() < 0.3:
+        idioms.append("linen")
+    words = [choose.choice([*SCHEDULES, "zb-h1", "zb-v", "scan", "remat", "dots", "micro"])]
+    if words[0] in SCHEDULES:
+        lockstep = "plain" if "zb" in words[0] else "lockstep"
+        words.append(choose.choice(["plain", "plain", "recompute", "remat", "three", lockstep]))
+    words.append(choose.choice([*["plain"] * 3, "data", "tensor", "zero1", "zero2", "zero3"]))
+    layers = choose.choice([6, 7] if "three" in words else [4, 4, 5])
+    pattern = choose.choice([None, None, None, *blocks.PATTERNS])
+    if pattern is not None:
+        idioms.append(pattern)
+    if pattern == "attention" and choose.random() < 0.5:
+        idioms.append("long")
+    elif pattern == "attention":  # else only a split sequence gets a kernel at this length
+        words = [word for word in words if word != "three"] + ["context"]
+    case = case._replace(
+        model="blocks",
+        idioms=tuple(idioms),
+        layers=layers,
+        layout=layout_of(words),
+        optimizer=choose.choice(["sgd", "muon", *blocks.OPTIMIZERS]),
+        jit=choose.choice(["research", "sharded", "run", "run"]),
+        library="jax",  # an idiom chooses between NNX and Linen
+    )
+    return in_a_run(case) if case.jit == "run" else case
+
+
+def expanded(choose, grammar, kind, depth=0):
+    """Returns an expression of a `kind`, in which each name in braces has become another one.
+
+    A kind has its expressions, or two lists of them, of which the first ends a draw at `depth` 0.
+    """
+    choices = grammar[kind]
+    if isinstance(choices, tuple):
+        last, inner = choices
+        choices = inner if depth > 0 and choose.random() < 0.75 else last
+
+    def part(name):
+        return f"({expanded(choose, grammar, name[1], depth - 1)})"
+
+    return re.sub(r"\{(\w+)\}", part, choose.choice(choices))
+
+
+def with_expressions(choose, case):
+    expression = partial(expanded, choose, expressions.GRAMMAR)
+    layout = choose.choice(expressions.LAYOUTS)
+    value = expression("S", 3)
+    while "net(" in value and ("stage" in layout["mesh"] or "remat" in layout):
+        value = expression("S", 3)  # these layouts call each block once
+    metric = expression(choose.choice("SR"), 1)
+    texts = expression("X", 1), value, "z" if "net(" in metric else metric
+
+    idioms = {*choose.sample(expressions.IN_BLOCKS, choose.randint(0, 3))}
+    idioms.update(choose.choice(expressions.STRUCTURES))
+    if idioms & {"unequal", "skip"}:
+        idioms.discard("scan")
+    if choose.random() < 0.05:
+        idioms.add("batch_norm")
+    if "poisson" not in str(texts) and choose.random() < 0.3:  # JAX has that only for threefry
+        idioms.add(choose.choice(expressions.GENERATORS))
+    if "net(" in value or "weights" in value or choose.random() < 0.5:
+        idioms.add("objective")
+
+    narrow = choose.choice([(), (), ("masters",), ("masters", "bfloat16")])
+    case = case._replace(
+        model="expressions",
+        idioms=tuple(sorted(idioms)),
+        texts=texts,
+        layout=layout,
+        optimizer="sgd" if narrow else choose.choice(["sgd", case.optimizer]),
+        habits=narrow or case.habits,
+        jit=choose.choice(["research", "sharded", "run"]),
+        fires="microbatches",
+    )
+    return in_a_run(case)._replace(optimizer="sgd") if case.jit == "run" else case
+
+
+def with_kernels(kind, choose, case):
+    return case._replace(
+        model="kernels",
+        texts=tuple(expanded(choose, kernels.GRAMMAR, kind) for _ in range(10)),
+        layout=choose.choice([{"mesh": {}}, {"mesh": {}}, {"mesh": {"data": 2}}]),
+        optimizer=choose.choice(["sgd", "plain sgd"]),  # others would hide a gradient's scale
+        fires=kind,
+    )
+
+
+def with_lookups(choose, case):
+    is_sparse = choose.random() < 0.75
+    return case._replace(
+        model="lookups",
+        idioms=tuple(choose.choices([*lookups.LOOKUPS], k=choose.randint(1, 3))),
+        layout=choose.choice([{"mesh": {}}, {"mesh": {"data": 4}}]),
+        optimizer=choose.choice([*(OF_ROWS if is_sparse else OF_WHOLE_TABLES)]),
+        habits=(choose.choice([*CLIPPING]),),
+        view="plain",
+        fires="sparse rows" if is_sparse else None,
+    )
+
+
+def with_masks(choose, case):
+    """At most one part reads the padding, so that no other part hides it."""
+    hiding = padded.HIDING_ATTENTIONS, padded.HIDING_MIXERS, padded.HIDING_HEADS
+    reading = padded.READING_ATTENTIONS, padded.READING_MIXERS, padded.READING_HEADS
+    reader = choose.choice([0, 1, 2, None, None])
+    idioms = [choose.choice([*(reading if n == reader else hiding)[n]]) for n in range(3)]
+    idioms += choose.choice(padded.LOOPS), choose.choice(["mask", "tokens", "ends"])
+    idioms += [word for word in ("prefixes", "windows") if choose.random() < 0.6]
+    return case._replace(
+        model="padded",
+        idioms=tuple(idioms),
+        layout={"mesh": {}},
+        optimizer=choose.choice(["sgd", "plain sgd"]),  # others would hide a gradient's scale
+        fires="padding" if reader is None else None,
+    )
+
+
+WITH_NETWORKS = {
+    "blocks": with_blocks,
+    "microbatches": with_expressions,
+    "attention": partial(with_kernels, "attention"),
+    "head": partial(with_kernels, "head"),
+    "lookups": with_lookups,
+    "masks": with_masks,
+}
+SUBJECTS = (*METHODS, "padding", "sparse rows", "wrappers", *WITH_NETWORKS)
+
+
 def without(case, *habits):
     return case._replace(habits=tuple(habit for habit in case.habits if habit not in habits))
 
@@ -280,24 +468,40 @@ def without(case, *habits):
 class Problem:
     """The losses, the first state, the batches and the step of a draw."""
 
+    share = 2e-3
+    """Share of its change by which an array may differ. Five iterations of Newton and Schulz
+    multiply the rounding of a small singular value by up to 500."""
+    floor = 0.0
+    may_be_nan = False
+
     def __init__(self, case):
         self.case = case
+        self.options = case.layout
         self.view = VIEWS[case.view]
-        self._numbers = np.random.default_rng(0)
-
-        def last(*shape):
-            return self._new(*shape) * ("zero weights" not in case.habits)
-
-        self.weights, self._example, self._errors = MODELS[case.model](self._new, last)
+        self.narrow = "bfloat16" if "bfloat16" in case.habits else "float16"
         self.losses = [self.loss]
         if "two losses" in case.habits:
             self.losses.append(lambda w, batch, key: self.loss(w, _flipped(batch), key))
 
-        self.optimizer = OPTIMIZERS[case.optimizer]
+        self.optimizer = ALL_OPTIMIZERS[case.optimizer]
+        for habit in case.habits:
+            if habit in CLIPPING:
+                self.optimizer = optax.chain(CLIPPING[habit], self.optimizer)
         if "clipping" in case.habits:
             self.optimizer = optax.chain(optax.clip_by_global_norm(0.1), self.optimizer)
         if "MultiSteps" in case.habits:
             self.optimizer = optax.MultiSteps(self.optimizer, 2)
+        self._build()
+
+    def _build(self):
+        self._numbers = np.random.default_rng(0)
+
+        def last(*shape):
+            return self._new(*shape) * ("zero weights" not in self.case.habits)
+
+        self.weights, self._example, self._errors = MODELS[self.case.model](self._new, last)
+        if "masters" in self.case.habits:
+            self.share = 2e-2  # gradients in float16 are rounded by 1e-3 of each entry
 
     def _new(self, *shape):
         return self._numbers.normal(0, 0.3, shape).astype("float32")
@@ -315,7 +519,7 @@ class Problem:
         if "average" in self.case.habits:
             state["average"] = weights
         if "masters" in self.case.habits:
-            state |= {"masters": weights, "weights": optax.tree.cast(weights, "float16")}
+            state |= {"masters": weights, "weights": optax.tree.cast(weights, self.narrow)}
         return state
 
     def batch(self, number, rows=ROWS):
@@ -330,6 +534,14 @@ class Problem:
         if number == 1 and "empty mask" in self.case.habits:
             mask[..., : rows if self.case.method is None else rows // 2] = False
         return {"x": x, "mask": mask}
+
+    def batches(self):
+        is_short = "short batch" in self.case.habits
+        return [self.batch(0), self.batch(1), self.batch(2, ROWS // 2 if is_short else ROWS)]
+
+    def others(self, state):
+        """Returns the arguments of the loss after the weights and the batch."""
+        return (state["key"],)
 
     def loss(self, weights, batch, key):
         weights = optax.tree.cast(weights, "float32")
@@ -353,7 +565,7 @@ class Problem:
         advance = self.advance(gradients, on_gradients)
 
         def step(state, batch):
-            batch = batch if isinstance(batch, dict) else batch.batch()
+            batch = batch.batch() if hasattr(batch, "batch") else batch
             state, (loss, aux) = advance(state, batch)
             return state, self.results(loss, aux, batch)
 
@@ -370,15 +582,17 @@ class Problem:
             weights = jax.tree.map(self.view.of_weight, state["weights"], masks)
             total = optax.tree.zeros_like(state[model])
             for gradient in gradients:
-                (loss, aux), each = gradient(weights, batch, state["key"])
+                (loss, aux), each = gradient(weights, batch, *self.others(state))
                 each = optax.tree.cast(jax.tree.map(self.view.stored, each), "float32")
                 each = on_gradients(each, state[model]) if on_gradients else each
                 total = optax.tree.add(total, each) if len(gradients) > 1 else each
             updates, moments = self.optimizer.update(total, state["moments"], state[model])
             new = {"moments": moments, "key": aux["key"], "calls": state["calls"] + aux["calls"]}
+            if "statistics" in state:
+                new["statistics"] = aux["statistics"]
             new[model] = optax.apply_updates(state[model], updates)
             if model == "masters":
-                new["weights"] = optax.tree.cast(new[model], "float16")
+                new["weights"] = optax.tree.cast(new[model], self.narrow)
             if "average" in state:
                 new["average"] = optax.incremental_update(new[model], state["average"], 0.1)
             return state | new, (loss, aux)
@@ -388,6 +602,48 @@ class Problem:
             return state, jax.tree.map(lambda rows: rows[-1], results)
 
         return two_updates if "scan" in self.case.habits else update
+
+
+class ProblemOfNetwork(Problem):
+    """The same for a `Network`. With several `parts`, its layers see each microbatch alone."""
+
+    def __init__(self, case, parts=1):
+        self.network = NETWORKS[case.model](case, parts)
+        super().__init__(case)
+
+    def _build(self):
+        network = self.network
+        self.weights, self.floor = network.weights, network.floor
+        self.may_be_nan = network.may_be_nan
+        self.options = self.options | network.options
+        if self.case.optimizer not in ("adam", "muon", "adagrad"):  # these amplify any rounding
+            self.share = network.share
+        if "masters" in self.case.habits:  # each microbatch rounds its gradient, and terms cancel
+            self.share = 4 * float(jnp.finfo(self.narrow).eps)
+
+    def create(self):
+        return super().create() | {"statistics": self.network.statistics}
+
+    def batches(self):
+        # A weight that is rounded the other way could change a sort or a maximum in the next step.
+        return self.network.batches[: 1 if "masters" in self.case.habits else None]
+
+    def others(self, state):
+        return state["key"], state["statistics"]
+
+    def loss(self, weights, batch, key, statistics):
+        weights = optax.tree.cast(weights, "float32")
+        in_library = partial(LIBRARIES[self.case.library], self.network.loss)
+        value, outputs, statistics = in_library(weights, batch, key, statistics)
+        aux = {"outputs": outputs, "statistics": statistics, "calls": jnp.int32(1)}
+        return value, aux | {"key": jax.random.fold_in(key, 0)}
+
+    def results(self, loss, aux, batch):
+        return {"loss": loss, "outputs": aux["outputs"]}
+
+
+def problem_of(case, parts=1):
+    return ProblemOfNetwork(case, parts) if case.model in NETWORKS else Problem(case)
 
 
 def _flipped(batch):

@@ -2,6 +2,8 @@
 
 `model(new, last)` returns the weights, the shape of an example, and the function of its `Errors`.
 `last` creates the last matrix of each residual branch, which may start at zero.
+
+The other files of networks each return a `Network`, whose loss need not be a mean of examples.
 """
 
 from functools import partial
@@ -26,6 +28,41 @@ class Errors(NamedTuple):
     penalty: jax.Array | float = 0.0
     calls: jax.Array | int = 0
     """The number of layers that have run."""
+
+
+class InRun(NamedTuple):
+    """A network as a module of a run."""
+
+    experiment: dict
+    """The arguments of `Experiment` for the model, its loss and its data."""
+    variables: object
+    """`variables(module)` returns the parameters and the statistics."""
+    total: object
+    """`total(parameters, statistics, batch)` returns the summed loss, with the count and the new
+    statistics."""
+    sees_whole_batch: bool
+    """Whether the microbatches of a run must not show in the results."""
+    after_step: object = lambda parameters: parameters
+
+
+class Network(NamedTuple):
+    """A loss of the whole batch, with the batches that test it."""
+
+    weights: object
+    loss: object
+    """`loss(weights, batch, key, statistics)` returns the loss, further outputs, and the new
+    statistics."""
+    batches: list
+    share: float
+    """Share of its change by which an array may differ."""
+    floor: float
+    """Error of an entry that is always accepted, since a gradient may be only rounding."""
+    statistics: object = ()
+    options: dict = {}  # noqa: RUF012 (a default of a tuple)
+    """The options that it needs beside those of the layout."""
+    may_be_nan: bool = False
+    in_run: object = None
+    """A function that returns its `InRun`."""
 
 
 def listed(new, last, shifts=False):

@@ -1,4 +1,4 @@
-"""Small Flax models with any set of the idioms of real ones, for `random_programs.py`.
+"""Small Flax models with any set of the idioms of real ones.
 
 An idiom is a word in `has`. A new rewrite adds the idioms that it recognizes, and near misses.
 """
@@ -12,7 +12,11 @@ import numpy as np
 import optax
 from flax import linen, nnx
 
+import research
+from tests.laws.random_steps import models
+
 LENGTH, WIDTH, WORDS, EXPERTS = 6, 8, 12, 3
+ROWS = 24
 
 IN_BLOCKS = (
     *("constant", "array", "attribute", "activation", "window", "stop", "custom_vjp", "custom_jvp"),
@@ -433,3 +437,117 @@ def examples(count, seed):
         "noise": rng.random((count, 12), np.float32),
         "targets": targets.astype(np.int32),
     }
+
+
+# Optimizers: each sees the module's own tree ------------------------------------------------------
+
+
+def by_path(function):
+    return partial(jax.tree.map_with_path, lambda path, w: function([key.key for key in path], w))
+
+
+SGD = optax.sgd(0.1, momentum=0.9)
+OPTIMIZERS = {
+    "clip": optax.chain(optax.clip_by_global_norm(0.1), SGD),
+    "decay": optax.chain(
+        optax.add_decayed_weights(0.3, by_path(lambda p, w: w.ndim > 1 and "down" not in p)), SGD
+    ),
+    "by_depth": optax.chain(
+        SGD, optax.stateless(lambda u, _: by_path(lambda p, w: w * 0.7 ** depth_of(p))(u))
+    ),
+    "partition": optax.multi_transform(
+        {n: optax.sgd(0.1 / (1 + n), momentum=0.9 - 0.2 * n) for n in range(3)},
+        by_path(lambda p, w: depth_of(p) % 3),
+    ),
+    "first_frozen": optax.multi_transform(
+        {0: SGD, 1: optax.set_to_zero()}, by_path(lambda p, w: int(depth_of(p) == 1))
+    ),
+    "first_masked": optax.chain(
+        SGD, optax.masked(optax.set_to_zero(), by_path(lambda p, w: depth_of(p) == 1))
+    ),
+    "lars": optax.lars(10.0, weight_decay=0.01),
+    "unitwise": optax.chain(optax.adaptive_grad_clip(0.01), SGD),
+    "adafactor": optax.adafactor(0.03, min_dim_size_to_factor=4, eps=1e-8),
+    "noise": optax.chain(optax.add_noise(1e-4, 0.5, 0), SGD),
+    "accumulate": optax.MultiSteps(optax.apply_if_finite(SGD, 3), 2).gradient_transformation(),
+}
+
+
+# The network of a draw ----------------------------------------------------------------------------
+
+
+def variables(module):
+    """Returns the parameters and the statistics of a module, or of a wrapped Linen module."""
+    kinds = nnx.Param, lambda _, v: type(v).__name__ in ("Statistic", "statistics")
+    return jax.device_get(tuple(nnx.to_pure_dict(nnx.state(module, kind)) for kind in kinds))
+
+
+def as_batch(arrays):
+    inputs = {name: arrays[name] for name in ("tokens", "noise")}
+    return {"inputs": inputs, "targets": arrays["targets"]}
+
+
+def options_of(case):
+    options = {"max_logits": WORDS} if "head" in case.idioms else {}  # chunks on every layout
+    is_stacked = "stage" in case.layout["mesh"] or "remat" in case.layout
+    if case.jit != "run" or (is_stacked and "encoder" in case.idioms):
+        options["blocks"] = "blocks"
+    return options
+
+
+def network(case, parts=1):
+    # Only a run can call a model that is written for the inside of a `shard_map`.
+    has = tuple(idiom for idiom in case.idioms if idiom != "psum" or case.jit == "run")
+    model = Model(has, case.layers)
+    built = model.build(None, nnx.Rngs(0))
+    function = penalized_loss if "penalty" in has else loss
+    batches = [as_batch(examples(ROWS, seed)) for seed in range(2)]
+
+    def call(parameters, statistics, inputs):
+        if "linen" in has:
+            given = {"params": parameters, "statistics": statistics}
+            outputs, changed = built.apply(given, **inputs, mutable=["statistics"])
+            return outputs, changed["statistics"]
+        graph, _, _, constants = nnx.split(built, nnx.Param, Statistic, ...)
+        module = nnx.merge(graph, parameters, statistics, constants, copy=True)
+        return module(**inputs), nnx.to_pure_dict(nnx.state(module, Statistic))
+
+    def sums(parameters, statistics, batch):
+        mapped = partial(call, parameters, statistics, batch["inputs"])
+        if "psum" in has:
+            mesh = jax.sharding.Mesh([jax.devices()[:1]], ("tp", "data"))
+            mapped = jax.shard_map(
+                mapped, mesh=mesh, in_specs=(), out_specs=jax.P(), check_vma=False
+            )
+        outputs, statistics = mapped()
+        further = [parameters] if "penalty" in has else []
+        return *function(outputs, batch, *further), statistics
+
+    def mean(parameters, batch, key, statistics):
+        value, count, metrics, statistics = sums(parameters, statistics, batch)
+        return value / count, metrics, statistics
+
+    def total(parameters, statistics, batch):
+        value, count, _, statistics = sums(parameters, statistics, batch)
+        return value, (count, statistics)
+
+    def in_run():
+        data = research.ArraysConfig(examples(2 * ROWS, 0), examples(ROWS, 1), batch=ROWS)
+        experiment = {"model": model, "loss": function, "data": data}
+        run = models.InRun(experiment, variables, total, "balance" in has or "capacity" in has)
+        if "after_step" not in has:
+            return run
+        experiment["after_step"] = after_step
+        return run._replace(after_step=by_path(shrunk))
+
+    if case.jit == "run":  # it draws the weights itself
+        weights, statistics = None, ()
+    elif "linen" in has:
+        collections = built.init(jax.random.key(0), **batches[0]["inputs"])
+        weights, statistics = collections["params"], collections.get("statistics", {})
+    else:
+        weights, statistics = variables(built)
+    # Sums in another order differ by 1e-6, which Muon and Adafactor amplify.
+    return models.Network(
+        weights, mean, batches, 2e-3, 6e-7, statistics, options_of(case), in_run=in_run
+    )

@@ -1,12 +1,13 @@
-"""Random losses of padded batches. Most hide their padding, and some read it on purpose."""
+"""Losses of padded batches. Most hide their padding, and some read it on purpose."""
 
-import random
 from dataclasses import dataclass
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+
+from tests.laws.random_steps.models import Network
 
 ROWS = 8
 LENGTH = 64
@@ -229,21 +230,6 @@ class PaddedLoss:
     loop: str = "python"
     mask_from: str = "mask"
 
-    @classmethod
-    def drawn(cls, seed: int) -> "PaddedLoss":
-        """Returns a loss in which at most one part reads the padding, so that no other hides it."""
-        choose = random.Random(seed).choice
-        reader = choose(["attention", "mixer", "head", None, None])
-        return cls(
-            attention=choose(
-                [*(READING_ATTENTIONS if reader == "attention" else HIDING_ATTENTIONS)]
-            ),
-            mixer=choose([*(READING_MIXERS if reader == "mixer" else HIDING_MIXERS)]),
-            head=choose([*(READING_HEADS if reader == "head" else HIDING_HEADS)]),
-            loop=choose(LOOPS),
-            mask_from=choose(["mask", "tokens", "ends"]),
-        )
-
     def __call__(self, weights, batch, key):
         tokens = batch["tokens"]
         mask = batch["mask"] > 0 if self.mask_from == "mask" else tokens != 0
@@ -313,3 +299,14 @@ def batch_of(form: str, seed: int = 0):
     if form == "equal rows":
         tokens = generator.integers(1, WORDS, LENGTH) * mask
     return {"tokens": tokens, "mask": np.float32(mask), "start": start, "end": start + lengths}
+
+
+def network(case, parts=1):
+    """The first idioms are the fields of a `PaddedLoss`. The others are for the lists."""
+
+    def loss(weights, batch, key, statistics):
+        return *PaddedLoss(*case.idioms[:5])(weights, batch, key), statistics
+
+    batches = [batch_of(form, seed) for seed, form in enumerate(FORMS)]
+    # Lists add in another order, and float32 has seven digits.
+    return Network(weights_of(0), loss, batches, 2e-5, 1e-7, may_be_nan=True)
