@@ -83,6 +83,7 @@ from research.data.splits import (
     split_in_order,
 )
 from research.data.tables.inference import (
+    MAX_CATEGORIES,
     MAX_CLASSES,
     Problem,
     check_size,
@@ -271,7 +272,10 @@ def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
     table, dropped = _without_missing_values(table, config, inputs)
     table = without_shared_persons(table, config.person, dropped)
     if stated.inputs is None:
-        check_texts(table, names, config.categories)
+        # `without_row_numbers` leaves these out, unless the user or privacy fixes the columns.
+        is_free = not config.inputs and stated.split != "record" and len(names) > 1
+        kept = [name for name in names if not (is_free and _has_text_ids(table, name))]
+        check_texts(table, kept, config.categories)
     targets: Any = stated.targets or open_targets(
         table, config.targets, config.problem, config.classes
     )
@@ -291,6 +295,14 @@ MIN_NUMBERED = 20
 IDENTIFIER = re.compile(r"(?i:(.*[ _.-])?(id|index|idx)|row[ _]?(id|no|nr|number)?)|.*[a-z]I[dD]")
 
 
+def _has_text_ids(table: Table, name: str) -> bool:
+    """Returns whether a column such as `customer_id` has another text in each of many rows."""
+    column = table.columns[name]
+    if not (column.is_text and IDENTIFIER.fullmatch(name)):
+        return False
+    return len(column.texts.different()) == len(table) > MAX_CATEGORIES
+
+
 def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
     """Returns `rows` without the inputs that only number them, unless a setting has `named` these.
 
@@ -300,8 +312,10 @@ def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
 
     def numbers_rows(part: Number | Category) -> bool:
         column = table.columns[part.name]
-        if part.name in named or column.is_text or getattr(part, "date", None):
+        if part.name in named or getattr(part, "date", None):
             return False
+        if column.is_text:
+            return _has_text_ids(table, part.name)
         values = np.sort(column.values)
         if len(values) < MIN_NUMBERED or (values % 1 != 0).any() or not np.diff(values).all():
             return False

@@ -148,6 +148,16 @@ def test_mistakes(table: str, settings: dict[str, Any], words: list[str]) -> Non
         assert word in str(error.value)
 
 
+def test_a_column_of_text_ids_is_left_out_unless_it_is_named(tmp_path: Path) -> None:
+    ids = [f"C{7 * i % N:05d}" for i in range(N)]
+    table = write(tmp_path / "t.csv", {"customer_id": ids, "x": AGE[::-1], "y": AGE})
+    data = CSVConfig(path=table, target="y").load()
+    assert data.columns == ("x",)
+    assert any("`customer_id` is left out" in note for note in data.notes)
+    with pytest.raises(UserError, match="`customer_id` has 200 different texts"):
+        CSVConfig(path=table, target="y", inputs=("customer_id", "x")).load()
+
+
 def test_names_are_no_inputs_and_dates_can_be_categories(tmp_path: Path) -> None:
     names, days = [f"patient {i}" for i in range(N)], [f"2024-01-{i % 9 + 10}" for i in range(N)]
     table = write(tmp_path / "t.csv", {"name": names, "day": days, "y": AGE})
