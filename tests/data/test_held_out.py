@@ -226,6 +226,13 @@ def test_a_private_run_is_refused_for_row_numbers(tmp_path, fixed_secrets):
         started(data, algorithm=DPSGD(epsilon=8), steps=2)
 
 
+def test_only_a_default_batch_shrinks_to_a_tiny_data_set():
+    tiny = ArraysConfig((X[:25], Y[:25]), validation=0.2)
+    assert started(tiny).experiment.data.batch == 16  # of 20 training examples
+    with pytest.raises(UserError, match="--data.batch 24 is more than the 20 training examples"):
+        started(replace(tiny, batch=24))
+
+
 def test_a_transform_that_is_no_augmentation_must_say_what_held_out_examples_get():
     def scaled(pair, generator):
         return pair[0] / 10, pair[1]

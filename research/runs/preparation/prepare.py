@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from research.algorithms import Algorithm
+from research.algorithms import Algorithm, Synchronous
 from research.base.configuration import with_settings
 from research.base.paths import with_absolute_paths
 from research.data import DataConfig, Dataset, LabeledTextConfig, SoftLabels, load_data
@@ -20,6 +20,7 @@ from research.data.distillation import PATE
 from research.data.federated.partition import Automatic
 from research.data.loading import check_splits
 from research.data.schema.stated import without_schema_file
+from research.data.source import size_of
 from research.data.streams import Stream
 from research.data.texts.text import without_copies
 from research.errors import UserError
@@ -110,6 +111,7 @@ def prepare(
     data = label_data(loaded, experiment.distillation, secret.labels)
     experiment = with_model_for_data(experiment, data)
     prepared = experiment.algorithm.prepare_data(data, experiment.run.seed)
+    experiment = _with_batch_for(prepared, experiment)
 
     def build(chosen: Experiment, mesh: Mesh) -> RunSetup:
         return RunSetup(chosen, mesh, prepared, secret, given_weights)
@@ -151,6 +153,20 @@ def _with_clients_of(data: Dataset, algorithm: Algorithm) -> Algorithm:
     if data.clients is not None and default and settings["clients_per_round"] == default:
         changes["clients_per_round"] = min(default, len(np.unique(data.clients.train)))
     return with_settings(algorithm, changes, "algorithm")
+
+
+def _with_batch_for(data: Dataset, experiment: Experiment) -> Experiment:
+    """Returns `experiment` with a smaller batch, if the default exceeds all training examples."""
+    config, examples = experiment.data, size_of(data.train)
+    is_default = config.batch == getattr(type(config), "batch", None)
+    # A mixture of corpora repeats its examples, and other algorithms divide them in their own way.
+    repeats = hasattr(data.train, "training_order")
+    is_plain = type(experiment.algorithm) is Synchronous and not repeats
+    if not (is_default and is_plain and examples and examples < config.batch):
+        return experiment
+    batch = 1 << (examples.bit_length() - 1)  # usual meshes divide a power of 2
+    inform_once(f"--data.batch is {batch}, because there are only {examples} training examples")
+    return experiment.replace({"data.batch": batch})
 
 
 def _with_context(experiment: Experiment, loaded: Dataset | None = None) -> Experiment:
