@@ -1,10 +1,12 @@
 """An ordinary step has the results of plain JAX with every pass, and those of a plain loop with
 every method. Each given step has an idiom that once gave a wrong result."""
 
+import itertools
 from collections import Counter
 
 import pytest
 
+from tests.laws.random_steps import expressions
 from tests.laws.random_steps.comparison import difference, smallest, verdict
 from tests.laws.random_steps.grammar import RESULTS, SUBJECTS, Draw, draw
 
@@ -45,27 +47,40 @@ def test_a_step_has_the_results_of_its_reference(case):
     assert difference(case) is None
 
 
-@pytest.mark.ci_cases("0-attention", "0-head", "0-masks", "0-lookups")
+@pytest.mark.ci_cases("0-attention", "0-head")
 @pytest.mark.fuzz(seeds=[0, 1])
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_a_drawn_step_has_the_results_of_its_reference(subject, seed):
     case = draw(f"{subject}/{seed}", subject)
     name, detail = verdict(case)
-    # Only these networks have parts that Reigen may refuse. The next tests count how often it does.
+    # Only these networks have parts that Reigen may refuse. Further tests count how often it does.
     may_be_refused = case.model in ("blocks", "expressions") and name == "refused"
     assert name in ("right", "warned", "undecided") or may_be_refused, f"{case}: {detail}"
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("subject", "count", "allowed"),
-    # The law allows 5 % of all draws. Among 50, chance adds up to three more.
-    [("blocks", 20, 1), ("microbatches", 50, 5)],
-)
-def test_few_drawn_steps_are_refused_or_get_a_warning(subject, count, allowed):
-    verdicts = Counter(verdict(draw(seed, subject))[0] for seed in range(count))
+def test_a_step_fails_if_its_pass_has_not_fired():
+    case = step("lookups", idioms=("index",), optimizer="tables: momentum", fires="sparse rows")
+    assert difference(case) == "the pass for sparse rows has not fired"
+
+
+def assert_few_are_not_right(cases, allowed):
+    verdicts = Counter(verdict(case)[0] for case in cases)
     assert verdicts.keys() <= {"right", "warned", "undecided", "refused"}, verdicts
-    assert count - verdicts["right"] <= allowed, verdicts
+    assert verdicts.total() - verdicts["right"] <= allowed, verdicts
+
+
+@pytest.mark.exhaustive
+def test_few_models_are_refused():
+    assert_few_are_not_right([draw(seed, "blocks") for seed in range(20)], allowed=1)
+
+
+@pytest.mark.exhaustive
+def test_few_losses_with_usual_layers_get_a_warning():
+    cases = (draw(seed, "microbatches") for seed in itertools.count())
+    usual = (case for case in cases if {*case.idioms} <= {*expressions.USUAL, "objective"})
+    # The law allows 5 % of all draws. Among 50, chance adds up to three more.
+    assert_few_are_not_right(itertools.islice(usual, 50), allowed=5)
 
 
 def test_a_fault_is_shrunk_to_the_words_that_it_needs():

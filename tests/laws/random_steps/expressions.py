@@ -101,8 +101,8 @@ GRAMMAR = {
         ],
     ),
 }
-IN_BLOCKS = "dropout", "balance", "counts", "experts", "gamma", "checkpoint", "scan", "numbered"
-IN_BLOCKS += "convolution", "force", "example_gradients", "routed", "offsets", "key_per_row"
+USUAL = "dropout", "balance", "counts", "experts", "gamma", "checkpoint", "scan", "numbered"
+RARE = "convolution", "force", "example_gradients", "routed", "offsets", "key_per_row"
 GENERATORS = "rbg", "unsafe_rbg"
 STRUCTURES = (), (), ("scan", "counter"), ("skip",), ("unequal",), ("unequal", "skip")
 LAYOUTS = (

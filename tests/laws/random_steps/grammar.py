@@ -385,7 +385,8 @@ def with_expressions(choose, case):
     metric = expression(choose.choice("SR"), 1)
     texts = expression("X", 1), value, "z" if "net(" in metric else metric
 
-    idioms = {*choose.sample(expressions.IN_BLOCKS, choose.randint(0, 3))}
+    idioms = {*choose.sample(expressions.USUAL, choose.randint(0, 2))}
+    idioms.update(choose.sample(expressions.RARE, choose.choice([0, 0, 1, 2])))
     idioms.update(choose.choice(expressions.STRUCTURES))
     if idioms & {"unequal", "skip"}:
         idioms.discard("scan")
