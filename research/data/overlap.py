@@ -58,10 +58,12 @@ def held_out_in_training(data: Dataset) -> list[str]:
     else:
         raw: list[Any] = [*map(as_bytes, sources)]
         found = _copied_examples([each.source for each in raw] if all(raw) else sources)
+    # A site has only a part of the held-out examples, in which a single copy can exceed the share.
+    always_tolerated = 1 if data.num_clients else 0
     return [
         f"{copies.found:,} of {copies.compared:,} {split} {copies.noun} also occur in training"
         for split, copies in zip(SPLITS[1:], found, strict=False)
-        if copies.found + copies.unseen > TOLERATED * copies.compared
+        if copies.found + copies.unseen > max(TOLERATED * copies.compared, always_tolerated)
     ]
 
 
