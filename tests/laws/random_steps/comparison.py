@@ -291,13 +291,18 @@ BOTH_SIDES = {
 # The verdict --------------------------------------------------------------------------------------
 
 
+def as_numbers(array):
+    is_key = jnp.issubdtype(getattr(array, "dtype", float), jax.dtypes.prng_key)
+    return np.asarray(jax.random.key_data(array) if is_key else array)
+
+
 def first_difference(problem, found, expected, first, share):
     """Describes the first array that differs by more than a `share` of its change, if any."""
-    trees = (jax.tree.leaves(tree) for tree in jax.device_get((found, first)))
+    found, expected, first = jax.tree.map(as_numbers, (found, expected, first))
     for (path, right), ours, before in zip(
-        jax.tree.leaves_with_path(jax.device_get(expected)), *trees, strict=True
+        jax.tree.leaves_with_path(expected), *map(jax.tree.leaves, (found, first)), strict=True
     ):
-        name, dtype = jax.tree_util.keystr(path), np.asarray(right).dtype
+        name, dtype = jax.tree_util.keystr(path), right.dtype
         right, ours, before = (np.asarray(array, float) for array in (right, ours, before))
         is_finite = np.isfinite(right)
         assert problem.may_be_nan or is_finite.all(), "the draw has no reference"

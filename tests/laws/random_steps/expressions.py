@@ -360,7 +360,7 @@ class Model:
     inputs: str
 
     def build(self, specification, rngs):
-        return Module(self.has, self.inputs)
+        return research.with_modes(Module(self.has, self.inputs))  # it draws in both modes
 
 
 def in_run(case, parts):
