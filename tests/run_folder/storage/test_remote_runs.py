@@ -25,6 +25,7 @@ from research.errors import Preempted, RunError, UserError
 from research.run_folder.own_run import open_run
 from research.run_folder.storage import digests, remote_runs
 from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.private_runs import close_run
 from research.run_folder.storage.remote_runs import (
     begun_steps,
     check_new,
@@ -893,6 +894,20 @@ def test_the_bucket_of_a_private_run_gets_only_what_a_resume_needs(other_machine
     assert resume(RUN, data=records()).model.step == 2  # it has finished
     continued = resume(RUN, steps=3, data=records())
     assert continued.metrics["epsilon"][-1] > spent and not is_open(continued.path)
+
+
+def test_a_rewind_uploads_no_metrics_of_private_data():
+    with open_run(RUN, 2, checkpoint_every=1, log_every=1, tensorboard=False) as run:
+        close_run(RunFolder(run.path))  # as a private step does
+        run.restore_or(lambda: 0.0)
+        for _ in run:
+            run.record(0.0, loss=0.123456)
+    rewind(RUN, 1)
+    store = Store(RUN)
+    assert steps_at(RUN) == {1} and json.loads(store.read("metrics.jsonl"))["step"] == 1
+    assert b"0.12345" in (run.path / "metrics.jsonl").read_bytes()
+    logs = [name for name in store.find() if not name.endswith("/stream.json")]  # of a checkpoint
+    assert [name for name in logs if b"0.12345" in store.read(name)] == []
 
 
 def test_folders_that_are_objects_are_not_fetched_as_files():

@@ -36,7 +36,7 @@ from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.ledger import Ledger
 from research.run_folder.storage.logs.metrics import UNLOGGED
 from research.run_folder.storage.outcomes import OUTCOME
-from research.run_folder.storage.private_runs import content_for_bucket
+from research.run_folder.storage.private_runs import content_for_bucket, has_private_data
 from research.run_folder.storage.remote_runs import (
     GENERATIONS,
     SAVED,
@@ -138,19 +138,19 @@ def rewind_address(folder: RunFolder, last: int, aside: Path, removed: Sequence[
     """Repeats at the address of a run, if it has one, what `rewind` has done in its folder."""
     if not address_in(folder.path):
         return
-    store = store_of(folder.path)
+    store, upload = store_of(folder.path), _Upload(folder)
     place = f"checkpoints/{aside.name}"
     if is_fetched(folder.path):  # or the machine that has trained last would trust its own folder
         store.write(WRITER, b"")
-    for file in filter(is_file, aside.iterdir()):
-        store.upload([file], [f"{place}/{file.name}"])
+    if not has_private_data(folder.path):
+        for file in filter(is_file, aside.iterdir()):
+            store.upload([file], [f"{place}/{file.name}"])
     store.remove([name for name in removed if store.has(name)])
     for step in (step for step in reversed(begun_steps(store)) if step > last):
         store.copy(f"checkpoints/{step}", f"{place}/{step}")
-        _Upload(folder)._remove_checkpoint(step)
-    changed = ".identity", "metrics.jsonl", "consumed.json", "detours.json", "history.json"
-    names = [name for name in changed if exists(folder.path / name)]
-    store.upload([folder.path / name for name in names], names)
+        upload._remove_checkpoint(step)
+    for name in (".identity", "metrics.jsonl", "consumed.json", "detours.json", "history.json"):
+        upload._copy_file(name)
 
 
 def _on_first[Result](action: Callable[[], Result]) -> Result:
