@@ -235,7 +235,7 @@ class OpenRun(Recorder):
         self._record_risks(self.step)
         with _storing_outcome(self, was_finished):
             self.progress = self.new_progress()
-            self.track(self.progress)
+            self.on_record.append(self.progress.log)
             self.on_start(self)
             self.progress.show_earlier(self.records)
             report_phase("training")

@@ -117,9 +117,6 @@ class ProgressReport:
         if not self._quiet:
             print(printable(text), flush=True)
 
-    def close(self) -> None:
-        """Does nothing. Every tracker needs this method, and the context stops the bar."""
-
     def _left(self, step: int) -> str:
         """Returns the time left after `step`, or an empty text if it is the first logged step."""
         now = time.perf_counter()

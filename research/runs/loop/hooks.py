@@ -277,8 +277,9 @@ def _continue_bytes(run: ActiveRun) -> None:
 
 
 def _call_user(run: ActiveRun) -> None:
-    if engine := run.setup.experiment.callbacks:
-        run.track(callbacks := Callbacks(engine, run.checkpoints, run.stop))
+    if functions := run.setup.experiment.callbacks:
+        callbacks = Callbacks(functions, run.checkpoints, run.stop)
+        run.on_record.append(callbacks.log)
         run.on_saved.append(lambda _: callbacks.report_checkpoints())
 
 
@@ -290,13 +291,13 @@ or a reason to stop the run."""
 class Callbacks:
     """Calls the user's functions after each logged step, like a tracker."""
 
-    def __init__(self, engine: Sequence[Callback], checkpoints: Checkpoints, stop: StopRequest):
-        self._engine, self._checkpoints, self._stop = engine, checkpoints, stop
+    def __init__(self, functions: Sequence[Callback], checkpoints: Checkpoints, stop: StopRequest):
+        self._functions, self._checkpoints, self._stop = functions, checkpoints, stop
         self._reported = set(checkpoints.complete())
 
     def log(self, record: Record) -> None:
         """Reports the metrics of a step, and the checkpoints that are complete by now."""
-        for function in self._engine:
+        for function in self._functions:
             self._call(function, dict(record))
         self.report_checkpoints()
 
@@ -305,11 +306,9 @@ class Callbacks:
         steps = self._checkpoints.regular() - self._reported
         for step in sorted(steps):
             path = str(self._checkpoints.folder / str(step))
-            for function in self._engine:
+            for function in self._functions:
                 self._call(function, {"step": step, "checkpoint": path})
         self._reported |= steps
-
-    def close(self) -> None: ...
 
     def _call(self, function: Callback, record: dict[str, Any]) -> None:
         name = getattr(function, "__name__", type(function).__name__)

@@ -135,7 +135,7 @@ class Finding(NamedTuple):
 
 
 class Probe:
-    """The programs that look into the states of `functions`. Call them within its mesh. With
+    """The programs that look into the states of `engine`. Call them within its mesh. With
     several processes, all must call them."""
 
     def __init__(self, engine: Engine):
@@ -146,7 +146,7 @@ class Probe:
             return jax.tree.map(jnp.copy, TrainState(state.step, *engine.one_model(state), ()))
 
         self.model = engine.single.jit(copy, out_shardings=placed)
-        """`model(state)`: a copy of `Functions.one_model`, which outlives a step."""
+        """`model(state)`: a copy of `Engine.one_model`, which outlives a step."""
         self.norms = jax.jit(lambda tree: jnp.sqrt(self._squares(tree)), out_shardings=whole)
         """`norms(tree)`: the norm of each of the `layers`, for a tree like the parameters."""
         self.distances = jax.jit(
@@ -244,7 +244,7 @@ class Probe:
         return _table([row(*item) for item in leaves.items()], list(leaves), "parameter")
 
     def drift(self, state: Any, batch: Batch) -> "pandas.DataFrame":
-        """Returns the distance of each of `Functions.local_models` from their mean, with a row for
+        """Returns the distance of each of `Engine.local_models` from their mean, with a row for
         each layer and a column for each model. Raises UserError if there is one model."""
         numbers, distances = to_host(self._drift(self.engine.on_devices(state, batch), batch))
         pairs = sorted(zip(numbers.tolist(), distances, strict=True), key=lambda pair: pair[0])

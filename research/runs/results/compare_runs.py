@@ -226,6 +226,3 @@ def _until(run: StoredRun, metric: str, value: float, sign: int) -> dict[str, fl
         for name, total in TO_TARGET.items()
         if total in run.columns
     }
-
-
-# The escapes of pandas and tabulate leave out `|`, `[`, `*` and Greek letters.

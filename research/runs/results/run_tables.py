@@ -39,6 +39,7 @@ from research.runs.storage.table import Place
 if TYPE_CHECKING:
     import pandas
 
+# The escapes of pandas and tabulate leave out `|`, `[`, `*` and Greek letters.
 LATEX = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
