@@ -290,8 +290,9 @@ def test_the_metric_of_the_best_checkpoint(experiment):
     records = [{"step": step, "validation_accuracy": v} for step, v in enumerate(values)]
     assert Criterion.of("accuracy").best(records)["step"] == 2
     assert Criterion.of("min:accuracy").best(records)["step"] == 4
-    with pytest.raises(UserError, match="use min:bleu or max:bleu"):
-        train(with_run(keep_best="bleu")(experiment))
+    assert Criterion.of("bleu") == ("validation_bleu", -1)
+    with pytest.raises(UserError, match="use min:luck or max:luck"):
+        train(with_run(keep_best="luck")(experiment))
     with pytest.raises(UserError, match="acuracy is no metric.*`accuracy`.* step 2 is saved"):
         train(with_run(keep_best="max:acuracy", evaluate_every=2)(experiment))
     assert LoadedRun(RunFolder.existing(experiment.run.directory)).step == 2

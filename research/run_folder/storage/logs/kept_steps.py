@@ -22,16 +22,12 @@ AUTO = "auto"
 PREFIX = "validation_"
 
 DIRECTIONS = {
-    "min": ("loss", "error", "perplexity"),
-    "max": ("accuracy", "auc", "f1", "precision", "recall", "r2"),
+    "min": {"loss", "error", "perplexity"}
+    | {"err", "ppl", "nll", "bpb", "mse", "rmse", "mae", "wer", "fid"},
+    "max": {"accuracy", "auc", "f1", "precision", "recall", "r2"}
+    | {"acc", "auroc", "iou", "miou", "bleu", "psnr", "reward", "return"},
 }
 """Last words of the names of metrics whose direction is known."""
-
-OWN_DIRECTIONS = {
-    "min": (*DIRECTIONS["min"], "err", "ppl", "nll", "bpb", "mse", "rmse", "mae", "wer", "fid"),
-    "max": (*DIRECTIONS["max"], "acc", "auroc", "iou", "miou", "bleu", "psnr", "reward", "return"),
-}
-"""The same for a user's own loop, which also has the usual abbreviations."""
 
 EVALUATIONS = frozenset({"validation", "valid", "val", "evaluation", "eval", "test"})
 """Words that mark a metric as the result of an evaluation, as in `val_loss` or `eval/return`."""
@@ -86,14 +82,12 @@ class Criterion(NamedTuple):
         """Returns the criterion of `--run.keep-best`. Raises UserError if its direction is
         unknown."""
         direction, _, name = ("loss" if setting in (None, AUTO) else str(setting)).rpartition(":")
-        word = name.rpartition("_")[2]
-        direction = direction or next((d for d, words in DIRECTIONS.items() if word in words), "")
-        if direction not in DIRECTIONS:
+        if not (sign := _sign(direction, name)):
             raise UserError(
                 f"--run.keep-best {setting} does not say whether low or high values are better: "
                 f"use min:{name} or max:{name}"
             )
-        return cls(PREFIX + name.removeprefix(PREFIX), 1 if direction == "min" else -1)
+        return cls(PREFIX + name.removeprefix(PREFIX), sign)
 
     @classmethod
     def of_own_loop(cls, setting: str | None) -> "Criterion":
@@ -101,16 +95,12 @@ class Criterion(NamedTuple):
         direction, _, name = str(setting).rpartition(":")
         if setting in (None, AUTO):
             name = "validation_loss"
-        words = [word for word in words_of(name) if word not in QUALIFIERS]
-        known = [key for key, last in OWN_DIRECTIONS.items() if words and words[-1] in last]
-        if not direction and known:
-            direction = known[0]
-        if direction not in DIRECTIONS or not name:
+        if not (sign := _sign(direction, name)) or not name:
             raise UserError(
                 f'keep_best="{setting}" does not say whether low or high values are better: use '
                 f'"min:{name or "NAME"}" or "max:{name or "NAME"}"'
             )
-        return cls(name, 1 if direction == "min" else -1)
+        return cls(name, sign)
 
     @classmethod
     def of_run(cls, folder: RunFolder, setting: str | None) -> "Criterion":
@@ -151,6 +141,13 @@ TRAINING_LOSS = Criterion("loss", 1)
 def words_of(metric: str) -> list[str]:
     """Returns the words in the name of a user's metric, in lower case."""
     return re.split(r"[\W_]", metric.lower())
+
+
+def _sign(direction: str, metric: str) -> int | None:
+    """Returns the sign of a `direction`, or without one, that which the name of a `metric` has."""
+    last = [word for word in words_of(metric) if word not in QUALIFIERS][-1:]
+    known = (key for key, words in DIRECTIONS.items() if words.intersection(last))
+    return {"min": 1, "max": -1}.get(direction or next(known, ""))
 
 
 Step = int | Literal["best"] | None
