@@ -6,9 +6,11 @@ algorithm or optimizer has another state, the branch replaces the copied checkpo
 
 import contextlib
 import json
+import os
 import shutil
 import stat
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from fnmatch import fnmatch
 from pathlib import Path
@@ -22,16 +24,18 @@ from research.algorithms import Engine
 from research.base import Tree
 from research.base.durable_files import sync
 from research.base.file_status import exists, is_dir, is_file
-from research.base.paths import shown_path
+from research.base.paths import expand_home, is_address, shown_path
 from research.data import Dataset, load_data
 from research.errors import Diverged, UserError
 from research.experiment import Experiment
-from research.hosts.group.log import inform, print_summary, warn_of_failure
-from research.hosts.group.processes import barrier, on_process_0
+from research.hosts.group.log import inform, log, print_summary, spinner, warn_of_failure
+from research.hosts.group.processes import barrier, count, is_first, on_process_0
 from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.privacy.origins import without_ledger
+from research.run_folder.opening import locked, newest_folder
+from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage import digests
 from research.run_folder.storage.arrays.state_checks import StateGuard
 from research.run_folder.storage.arrays.translation import (
@@ -41,12 +45,27 @@ from research.run_folder.storage.arrays.translation import (
     leaf_name,
     shapes_of,
 )
-from research.run_folder.storage.folder import RunFolder, complete_steps, write_atomically
+from research.run_folder.storage.folder import (
+    BRANCHING,
+    RunFolder,
+    complete_steps,
+    create_default_folder,
+    write_atomically,
+)
 from research.run_folder.storage.ledger import write_entries
 from research.run_folder.storage.logs.kept_steps import Step
 from research.run_folder.storage.logs.metrics import read, remove_records_after
 from research.run_folder.storage.outcomes import OUTCOME
-from research.run_folder.storage.remote_runs import fetch_files
+from research.run_folder.storage.private_runs import close, has_private_data
+from research.run_folder.storage.remote_runs import (
+    check_new,
+    fetch_checkpoint,
+    fetch_files,
+    on_other_disks,
+    read_file,
+    remember_address,
+    share,
+)
 from research.run_folder.storage.saving.checkpoint_writer import Attachments
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.storage.saving.remote_checkpoints import gather_checkpoints
@@ -130,6 +149,83 @@ NOT_INHERITED = (
     GOODPUT,
 )
 """Files that belong to one run alone, or to its end."""
+
+
+def default_place(parent: RunFolder, fork: Fork) -> str:
+    """Creates a folder for a branch that was given none, and returns its path."""
+    suffix = "branch" if fork.step is None else f"from-{fork.step}"
+    name = f"{parent.path.resolve().name}-{suffix}"
+    return on_process_0(lambda: str(create_default_folder(name)))
+
+
+def branch_own_loop(path: Path | str, fork: Fork, directory: Path | str | None) -> Path:
+    """Returns a new folder, in which the user's script can continue a step of its run."""
+    if is_address(directory) or count() > 1:
+        raise UserError("a branch of your own loop needs a single process, and a folder on a disk")
+    parent = newest_folder(path)
+    fork = fork.resolved(parent)
+    place = expand_home(os.fspath(directory)) if directory else default_place(parent, fork)
+    folder = RunFolder(Path(place))
+    # Only the script knows the length of the branch.
+    with branched(parent, folder, place, fork, end=lambda _: sys.maxsize, check=lambda _: None):
+        step = Parent.read(folder.path).step or 0
+        detours = Detours.read(folder)
+        skipped = detours.skips.get(step, 0) + fork.skip_batches
+        detours.skipping(step, skipped)._replace(branch_step=step).write(folder)
+        (folder.path / BRANCHING).unlink()
+    log(f"{place} is a branch at step {step}: give it to `open_run`, and start your script")
+    return folder.path
+
+
+@contextlib.contextmanager
+def branched(
+    parent: RunFolder,
+    folder: RunFolder,
+    place: str,
+    fork: Fork,
+    end: Callable[[int], int],
+    check: Callable[[Path | None], None],
+) -> Iterator[None]:
+    """Copies `parent` into the new `folder`, and locks that. Removes the copy again if an error
+    comes before the new run has recorded its settings. `end` is that of `copy_run`."""
+
+    def create() -> None:
+        if folder.path.resolve().is_relative_to(parent.path.resolve()):
+            raise UserError(f"--run.directory {place} is inside of {parent.path}: choose another")
+        if folder.is_in_use():
+            raise UserError(f"{place} is in use by a process: choose another --run.directory")
+        if exists(folder.path / BRANCHING):  # after a kill
+            with folder.locked():
+                folder.remove_copy(folder.read_as_stored(Path(BRANCHING).stem)["before"])
+        check_new(place)
+        folder.create()
+        if has_private_data(parent.path):
+            close(folder.path)
+
+    def copy() -> None:
+        folder.write(Path(BRANCHING).stem, {"before": before})
+        copy_run(parent, folder, end, fork)
+        remember_address(folder.path, place)
+
+    on_process_0(create)
+    with locked(folder, place, is_new=True):
+        before = os.listdir(folder.path) if is_first() else []
+        inherited = read_file(parent.path / "environment.json")
+        try:
+            check(None if is_address(place) else folder.path)
+            fetch_checkpoint(parent.path)
+            with spinner("copying the run"):
+                on_process_0(copy)
+                if is_address(place):
+                    share(folder.path, place)
+                    on_other_disks(folder.path, lambda: copy_arrays(parent, folder))
+            yield
+        except BaseException:
+            is_unused = read_file(folder.path / "environment.json") in (None, inherited)
+            if is_first() and is_unused and not folder.loss():
+                folder.remove_copy(before)
+                folder.remove_if_unused()
+            raise
 
 
 def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fork: Fork) -> None:

@@ -8,7 +8,6 @@ resumes the copy (see `branches`). The locks are those of `research.run_folder.o
 import contextlib
 import os
 import shlex
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,7 +20,7 @@ from research.base import formats
 from research.base.configuration import check_storable
 from research.base.file_status import exists
 from research.base.meanings import TRAINING
-from research.base.paths import expand_home, is_address
+from research.base.paths import is_address
 from research.base.plain_text import listed
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
@@ -33,7 +32,6 @@ from research.hosts.group.log import inform, log, print_summary, spinner
 from research.hosts.group.processes import (
     barrier,
     broadcast_from_process_0,
-    count,
     is_first,
     on_process_0,
 )
@@ -49,7 +47,6 @@ from research.run_folder.opening import (
     newest_folder,
     restore_threads,
 )
-from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
     BRANCHING,
@@ -59,14 +56,10 @@ from research.run_folder.storage.folder import (
     create_default_folder,
 )
 from research.run_folder.storage.logs.kept_steps import Criterion, Evaluated
-from research.run_folder.storage.private_runs import close, close_run, has_private_data
+from research.run_folder.storage.private_runs import close_run
 from research.run_folder.storage.remote_runs import (
     address_in,
-    check_new,
     fetch_checkpoint,
-    on_other_disks,
-    read_file,
-    remember_address,
     share,
     working_folder,
 )
@@ -75,8 +68,8 @@ from research.run_folder.storage.saving.remote_checkpoints import gather_checkpo
 from research.runs.branches import (
     Fork,
     adopt,
-    copy_arrays,
-    copy_run,
+    branched,
+    default_place,
     parent_of_weights,
     with_parents_encoding,
     with_privacy_of_branch,
@@ -131,6 +124,7 @@ from research.runs.preparation.saved_experiment import (
     with_lost_data,
 )
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
+from research.runs.preparation.summary import print_changes, report_higher_rate
 from research.runs.preparation.wrong_results import (
     check_evaluation,
     check_held_out_copies,
@@ -266,7 +260,7 @@ class Opening:
         report_retired(folder, step)
         if self._other_examples is not None and setup.training.account is not None:
             record_other_unit(folder)
-        _report_higher_rate(saved, experiment, step)
+        report_higher_rate(saved, experiment, step)
         if parent is not None:
             self.saved = adopt(setup, folder, saved)
             # A branch that is killed from now on must not resume with the settings of its parent.
@@ -468,28 +462,6 @@ def _check_repeated_data(run_setup: RunSetup, repeated: RunFolder) -> None:
         inform(f"the data {data.name} are not those of {repeated.path}, so the losses will differ")
 
 
-def _report_higher_rate(saved: Experiment, experiment: Experiment, step: int) -> None:
-    """Says if more steps stretch a schedule, so that its rate at least doubles after `step`."""
-    old, new = saved.run.steps, experiment.run.steps
-    schedule: Any = getattr(experiment.optimizer, "known_learning_rate", lambda _: None)
-    if step and new > old and experiment.optimizer == saved.optimizer and schedule(old) is not None:
-        before, after = float(schedule(old)(step - 1)), float(schedule(new)(step))
-        if after > 2 * max(before, float(schedule(old)(step))):
-            inform(
-                f"with {new} steps, the learning rate rises from {before:.2g} to {after:.2g} after "
-                f"step {step}: to avoid that, lower --optimizer.learning-rate, or use `research "
-                "branch` from a step before the decay"
-            )
-
-
-def print_changes(saved: Experiment, experiment: Experiment) -> None:
-    """Prints the settings in which a resumed `experiment` differs from the `saved` one."""
-    for option, value, before in changed_options(experiment, saved):
-        print_summary(changes=f"{option} {value}" + (f" (was {before})" if before else ""))
-        if option == "--run.initialize-from" and experiment.adapter is None:
-            inform(f"{option} does not replace the weights of a checkpoint: use `research train`")
-
-
 # The folder ---------------------------------------------------------------------------------------
 
 
@@ -543,7 +515,7 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
                     fetch_checkpoint(folder.path)
                 yield Opening(folder, changed, saved, data=data, only_reads=True, step=step)
                 return
-            place = changed.run.directory or _default_place(folder, fork)
+            place = changed.run.directory or default_place(folder, fork)
             changed = in_directory(changed, place)
         target = RunFolder(working_folder(place)) if place else folder
         print_summary(run_folder=target.path)
@@ -553,7 +525,7 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
             def end(step: int) -> int:
                 return with_budget(with_data(changed, data), saved, folder, step).run.steps
 
-            with _branch(folder, target, place, fork or Fork(), end, check):
+            with branched(folder, target, place, fork or Fork(), end, check):
                 yield Opening(target, changed, saved, folder.path, data=data)
             return
         check(None if address else folder.path)
@@ -586,79 +558,3 @@ def _apply(
 def in_directory(experiment: Experiment, directory: str | None) -> Experiment:
     """Returns `experiment` with another `run.directory`."""
     return replace(experiment, run=replace(experiment.run, directory=directory))
-
-
-def _default_place(parent: RunFolder, fork: Fork) -> str:
-    suffix = "branch" if fork.step is None else f"from-{fork.step}"
-    name = f"{parent.path.resolve().name}-{suffix}"
-    return on_process_0(lambda: str(create_default_folder(name)))
-
-
-def branch_own_loop(path: Path | str, fork: Fork, directory: Path | str | None) -> Path:
-    """Returns a new folder, in which the user's script can continue a step of its run."""
-    if is_address(directory) or count() > 1:
-        raise UserError("a branch of your own loop needs a single process, and a folder on a disk")
-    parent = newest_folder(path)
-    fork = fork.resolved(parent)
-    place = expand_home(os.fspath(directory)) if directory else _default_place(parent, fork)
-    folder = RunFolder(Path(place))
-    # Only the script knows the length of the branch.
-    with _branch(parent, folder, place, fork, end=lambda _: sys.maxsize, check=lambda _: None):
-        step = Parent.read(folder.path).step or 0
-        detours = Detours.read(folder)
-        skipped = detours.skips.get(step, 0) + fork.skip_batches
-        detours.skipping(step, skipped)._replace(branch_step=step).write(folder)
-        (folder.path / BRANCHING).unlink()
-    log(f"{place} is a branch at step {step}: give it to `open_run`, and start your script")
-    return folder.path
-
-
-@contextlib.contextmanager
-def _branch(
-    parent: RunFolder,
-    folder: RunFolder,
-    place: str,
-    fork: Fork,
-    end: Callable[[int], int],
-    check: Callable[[Path | None], None],
-) -> Iterator[None]:
-    """Copies `parent` into the new `folder`, and locks that. Removes the copy again if an error
-    comes before the new run has recorded its settings. `end` is that of `copy_run`."""
-
-    def create() -> None:
-        if folder.path.resolve().is_relative_to(parent.path.resolve()):
-            raise UserError(f"--run.directory {place} is inside of {parent.path}: choose another")
-        if folder.is_in_use():
-            raise UserError(f"{place} is in use by a process: choose another --run.directory")
-        if exists(folder.path / BRANCHING):  # after a kill
-            with folder.locked():
-                folder.remove_copy(folder.read_as_stored(Path(BRANCHING).stem)["before"])
-        check_new(place)
-        folder.create()
-        if has_private_data(parent.path):
-            close(folder.path)
-
-    def copy() -> None:
-        folder.write(Path(BRANCHING).stem, {"before": before})
-        copy_run(parent, folder, end, fork)
-        remember_address(folder.path, place)
-
-    on_process_0(create)
-    with locked(folder, place, is_new=True):
-        before = os.listdir(folder.path) if is_first() else []
-        inherited = read_file(parent.path / "environment.json")
-        try:
-            check(None if is_address(place) else folder.path)
-            fetch_checkpoint(parent.path)
-            with spinner("copying the run"):
-                on_process_0(copy)
-                if is_address(place):
-                    share(folder.path, place)
-                    on_other_disks(folder.path, lambda: copy_arrays(parent, folder))
-            yield
-        except BaseException:
-            is_unused = read_file(folder.path / "environment.json") in (None, inherited)
-            if is_first() and is_unused and not folder.loss():
-                folder.remove_copy(before)
-                folder.remove_if_unused()
-            raise

@@ -24,13 +24,12 @@ from research.run_folder.lifecycle import pass_on_signal
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.kept_steps import Step
 from research.run_folder.storage.remote_runs import has_begun
-from research.runs.branches import Fork
+from research.runs.branches import Fork, branch_own_loop
 from research.runs.if_exists import as_repeated, set_aside
 from research.runs.loop.run_to_end import running
 from research.runs.opening import (
     Continued,
     New,
-    branch_own_loop,
     check_same_experiment,
     in_directory,
     opened,

@@ -7,6 +7,7 @@ import shlex
 import statistics
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import jax
 
@@ -33,6 +34,7 @@ from research.parallel.spmd.layout import (
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.logged_run import evaluation_at
 from research.run_folder.storage.logs.metrics import Curves, read
+from research.runs.pages.run_page import changed_options
 from research.runs.preparation.mup import describe_mup
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.guarantee import as_clause, privacy_warning
@@ -183,3 +185,25 @@ def _clipping(experiment: Experiment) -> str:
     )
     option = "clip=None" if turns else "--optimizer.clip None"
     return f"{'; '.join(lines)} ({option} switches it off)" if lines else ""
+
+
+def report_higher_rate(saved: Experiment, experiment: Experiment, step: int) -> None:
+    """Says if more steps stretch a schedule, so that its rate at least doubles after `step`."""
+    old, new = saved.run.steps, experiment.run.steps
+    schedule: Any = getattr(experiment.optimizer, "known_learning_rate", lambda _: None)
+    if step and new > old and experiment.optimizer == saved.optimizer and schedule(old) is not None:
+        before, after = float(schedule(old)(step - 1)), float(schedule(new)(step))
+        if after > 2 * max(before, float(schedule(old)(step))):
+            inform(
+                f"with {new} steps, the learning rate rises from {before:.2g} to {after:.2g} after "
+                f"step {step}: to avoid that, lower --optimizer.learning-rate, or use `research "
+                "branch` from a step before the decay"
+            )
+
+
+def print_changes(saved: Experiment, experiment: Experiment) -> None:
+    """Prints the settings in which a resumed `experiment` differs from the `saved` one."""
+    for option, value, before in changed_options(experiment, saved):
+        print_summary(changes=f"{option} {value}" + (f" (was {before})" if before else ""))
+        if option == "--run.initialize-from" and experiment.adapter is None:
+            inform(f"{option} does not replace the weights of a checkpoint: use `research train`")
