@@ -143,20 +143,20 @@ def _found_violations(account: Account, config: Mapping[str, Any]) -> list[str]:
 def report_guarantee(
     account: Account | None,
     folder: RunFolder,
-    experiment: Experiment | None = None,
+    experiment: Experiment,
     step: int | None = None,
     is_best: bool = False,
 ) -> None:
     """Prints the budget of a private run, and why its ε does not hold, if so, with the fix for its
     `experiment`. The `account` gets the verdict. `step` and `is_best` are those of `judge`."""
     if account is None:
-        if experiment and is_first() and (votes := judge_student(folder, experiment.to_json())):
+        if is_first() and (votes := judge_student(folder, experiment.to_json())):
             if folder.format > 1:  # the upgrade keeps an unchanged copy
                 folder.write(GUARANTEE, votes)
             print_guarantee(votes)
         return
     of_data, budget = account.violations, account.budget
-    found = _found_violations(account, {} if experiment is None else experiment.to_json())
+    found = _found_violations(account, experiment.to_json())
     account.violations = judge(folder, step, is_best, found)
     verdict = as_clause(warning_for(account.violations))
     inputs = read_json(folder.path / "schema.json").get("inputs", {})

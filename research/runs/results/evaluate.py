@@ -127,7 +127,7 @@ def evaluate(
                 metrics |= text_metrics(metrics["loss"], dataset, batch, limit, scored)
             model = TrainedModel.of(loaded, lambda: schema)
             chosen = evaluated_examples(len(dataset.test), training.evaluation_layout.count, limit)
-            scores = scores_of_split(model, dataset.test, np.asarray(chosen))
+            scores = _scores(model, results_of_split(model, dataset.test, np.asarray(chosen)))
         if (function := run.experiment.on_evaluation) is not None:
             found = results_of(function, run, loaded.state, loaded.step, taken=metrics)
             metrics |= _with_media_stored(found, folder, loaded.step)
@@ -271,18 +271,13 @@ CHUNK = 256
 """Number of examples of a split that are read together."""
 
 
-def scores_of_split(model: TrainedModel, source: Source, indexes: np.ndarray) -> dict[str, Any]:
-    """Returns the scores for the examples at `indexes`. Text and unnamed outputs have none, and
-    neither has a module that only an objective can call."""
-    return _scores(model, results_of_split(model, source, indexes))
-
-
 Results = tuple[np.ndarray, np.ndarray]
 """Probabilities or values in their own units, and the targets."""
 
 
 def results_of_split(model: TrainedModel, source: Source, indexes: np.ndarray) -> Results | None:
-    """Returns what the scores of a split are computed from, or None if it has no scores."""
+    """Returns what the scores of a split are computed from. Text and unnamed outputs have none,
+    and neither has a module that only an objective can call."""
     if model.schema.targets is None or not isinstance(model.loss, Loss):
         return None
     parts = []
