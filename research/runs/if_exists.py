@@ -21,7 +21,7 @@ from research.base.user_code.source import (
     source_of,
 )
 from research.errors import UserError
-from research.experiment import Experiment
+from research.experiment import ChatConfig, Experiment
 from research.hosts.group.log import log, print_summary
 from research.hosts.group.processes import is_first, on_process_0
 from research.models.wrapping.compute import shares_settings
@@ -101,6 +101,8 @@ def _other_settings(
     earliest = versions[min(1, len(steps))]
     blocks = given.pipeline.blocks or earliest.pipeline.blocks  # another mesh may derive others
     first = given.replace({"pipeline.blocks": blocks}, steps=earliest.run.steps)
+    if isinstance(first.data, ChatConfig) and first.data.template_date is None:
+        first = first.replace({"data.template_date": getattr(earliest.data, "template_date", None)})
     # The first budget has decided the private schema, even if a resume has raised it since.
     first = with_privacy_of(earliest, with_fixed_start(first), "epsilon", "delta")
     resolved = before_choice(prepare(first, secret=load_secret(folder)).experiment)

@@ -6,6 +6,7 @@ The units of privacy are single conversations, or all conversations of one perso
 import hashlib
 import itertools
 from dataclasses import dataclass, field, replace
+from datetime import date
 from operator import attrgetter
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
@@ -53,6 +54,7 @@ from research.data.texts.omissions import Field
 from research.data.texts.text import pretrained_tokenizer
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
+from research.hosts.group.processes import on_process_0
 
 
 class Chat(NamedTuple):
@@ -153,6 +155,9 @@ class ChatConfig:
     """Chat template as a text, if there is no --data.template. A run keeps its template here."""
     max_bytes: PositiveInt | None = field(default=2**21, kw_only=True, metadata=declare(EXAMPLES))
     """Largest text of a conversation. A tokenizer needs hundreds of times as much memory."""
+    template_date: str | None = field(default=None, kw_only=True, metadata=declare(TRAINING))
+    """Date that the chat template shows, such as 2025-12-31 (None: today). A run keeps its first
+    day here, if its template calls `strftime_now`."""
 
     array_names: ClassVar[tuple[str, ...]] = "inputs", "targets"
     """The arrays of a sequence that is not packed."""
@@ -182,7 +187,7 @@ class ChatConfig:
         records = Count(noun="conversations")
         dropped: list[str] = []
         account = {"files": listing.count(found), "records": records}
-        template = ChatTemplate(tokenizer)
+        template = ChatTemplate(tokenizer, self.template_date)
         chats, digest = self._read(found, template, account)
         needed = max(chat.last_answer for chat in chats)
         if self.context is None and needed > self.length:
@@ -249,6 +254,15 @@ class ChatConfig:
         """Returns the settings with the text of the template, so that a run needs no file."""
         return replace(self, template=None, template_text=template_text(self._tokenizer()))
 
+    def with_template_date(self) -> "ChatConfig":
+        """Returns the settings with the date that the template shows, so that other days and other
+        hosts get the same tokens. All processes must call this."""
+        if self.template_date is not None:
+            return self
+        if "strftime_now" not in (self.template_text or template_text(self._tokenizer())):
+            return self
+        return replace(self, template_date=on_process_0(lambda: date.today().isoformat()))
+
     def _tokenizer(self) -> SubwordTokenizer:
         tokenizer = pretrained_tokenizer(local_data(self.tokenizer))
         return with_template(tokenizer, self.template, self.template_text)
@@ -292,8 +306,7 @@ class ChatConfig:
             else:
                 own = [chat._replace(split=split) for chat in own]
             chats += sorted(own, key=lambda chat: chat.client)
-        if template.has_adjusted:  # earlier releases gave these files other tokens or targets
-            content.update(b"adjusted")
+        content.update(template.digest_mark.content)
         unread = {name: "are no part of a conversation" for name in fields if name not in read}
         account["fields"] = count_fields(len(fields) - len(unread), unread)
         return chats, content.hexdigest()

@@ -10,7 +10,7 @@ import contextlib
 import json
 import re
 from copy import copy
-from datetime import datetime
+from datetime import date
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,7 +25,7 @@ from research.data.texts.flags import TEXTS, with_masks
 from research.data.texts.omissions import PROBE, Field, omissions, unknown_keys
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
-from research.migrations.chats import is_read_anew
+from research.migrations.chats import DigestMark
 
 PLAIN_TEMPLATE = (
     r"{{ bos_token or '' }}"
@@ -38,6 +38,8 @@ PLAIN_TEMPLATE = (
 """The template of models without one, such as GPT-2."""
 
 MARKS = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
+CLOCK = re.compile(r"""strftime_now\(\s*(['"])([^'"\\]*)\1\s*\)""")
+"""A template's call for the present time. The second group is its format."""
 REPLY = "\ue000reply\ue001"
 
 Span = tuple[int, int]
@@ -88,21 +90,22 @@ def template_text(tokenizer: SubwordTokenizer) -> str:
 class ChatTemplate:
     """The chat template of a tokenizer."""
 
-    def __init__(self, tokenizer: SubwordTokenizer):
+    def __init__(self, tokenizer: SubwordTokenizer, day: str | None = None):
+        """The template's clock stands at the beginning of this `day` (None: today). Raises
+        UserError if that is no date."""
         self.tokenizer = tokenizer
         templates: Any = tokenizer.settings.get("chat_template") or PLAIN_TEMPLATE
         self._templates = {"default": templates}
         if isinstance(templates, list):
             named = {each["name"]: each["template"] for each in templates}
             self._templates = {"default": PLAIN_TEMPLATE} | named
-        self._templates = {name: _with_fixed_time(text) for name, text in self._templates.items()}
+        self._templates = {name: _on_day(text, day) for name, text in self._templates.items()}
         names = [name for name in tokenizer.settings if name.endswith("_token")]
         special = {name: tokenizer.special_text(name) for name in names}
         self._special = {name: text for name, text in special.items() if isinstance(text, str)}
         self.omitted: dict[Field, list[str]] = {}
         """Places of the conversations in which the template has left out each field."""
-        self.has_adjusted = False
-        """Whether versions up to 0.13.0 gave any conversation other tokens or targets."""
+        self.digest_mark = DigestMark()
 
     @property
     def end_tokens(self) -> list[int]:
@@ -169,7 +172,6 @@ class ChatTemplate:
         """
         given = conversation
         messages, masks = with_masks(given.messages, given.place)
-        self.has_adjusted |= bool(masks) or any(map(is_read_anew, given.messages))
         conversation = self._with_known_calls(given._replace(messages=messages))
         text, marked = self._render(conversation, conversation.messages)
         if max_bytes and (size := len(text.encode())) > max_bytes:
@@ -203,7 +205,10 @@ class ChatTemplate:
         is_target = (is_answer[first] | is_answer[last]) & (excluded[first] == excluded[last + 1])
         ranges = [(np.searchsorted(last, a), np.searchsorted(first, b)) for a, b in spans]
         final = messages[-1] if len(messages) - 1 in counted else None
-        return self._with_ends(tokens, is_target, ranges, final)
+        tokens, with_ends = self._with_ends(tokens, is_target.copy(), ranges, final)
+        has_new_end = not np.array_equal(with_ends, is_target)
+        self.digest_mark.note(given.messages, conversation.messages, bool(masks), has_new_end)
+        return tokens, with_ends
 
     def _with_ends(
         self,
@@ -224,11 +229,9 @@ class ChatTemplate:
             has_end = gap is not None and any(gap in each.following for each in self._ends)
             if has_end and gap:
                 is_target[end : later[0] + 1] = True
-                self.has_adjusted = True
         missing = self._ends[1 if final and final.get("tool_calls") else 0].tokens[:1]
         if has_end or final is None or not missing:
             return tokens, is_target
-        self.has_adjusted = True
         return np.append(tokens[:end], np.int32(missing[0])), np.append(is_target[:end], True)
 
     def _located(
@@ -311,10 +314,7 @@ class ChatTemplate:
         objects = self._in_known_form(with_arguments(conversation, as_object))
         text = self._text_or_none(objects, objects.messages)
         if text is None or any(str(each) in text for each in parsed if each):  # Python's spelling
-            texts = with_arguments(conversation, as_text)
-            self.has_adjusted |= texts != conversation
-            return self._in_known_form(texts)
-        self.has_adjusted |= bool(parsed)
+            return self._in_known_form(with_arguments(conversation, as_text))
         return objects
 
     def _in_known_form(self, conversation: Conversation) -> Conversation:
@@ -387,12 +387,13 @@ class ChatTemplate:
         return texts[0], spans[0] if spans else []
 
 
-def _with_fixed_time(template: str) -> str:
-    """Returns a template with the present time in place of its calls of `strftime_now`. Answers are
-    found by comparing texts, so all of them must show the same time."""
-    now = datetime.now()
-    call = r"""strftime_now\(\s*(['"])([^'"\\]*)\1\s*\)"""
-    return re.sub(call, lambda found: repr(now.strftime(found[2])), template)
+def _on_day(template: str, day: str | None) -> str:
+    """Returns a template with a `day` in place of the present time."""
+    try:
+        shown = date.today() if day is None else date.fromisoformat(day)
+    except ValueError:
+        raise UserError(f"--data.template-date {day} is no date: write it as 2025-12-31") from None
+    return CLOCK.sub(lambda call: repr(shown.strftime(call[2])), template)
 
 
 def _probing_call(answer: ChatMessage) -> ChatMessage | None:

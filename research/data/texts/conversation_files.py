@@ -16,6 +16,7 @@ from research.data.files.finder import Found, find_files
 from research.data.readers import read as reader
 from research.data.texts.conversations import LISTS, MEDIA, PAIRS, to_conversation
 from research.errors import UserError
+from research.migrations.chats import bytes_of_row
 
 NO_TEXTS = {"weight", "label", "kto_tag", "history", "chat_template_kwargs", *MEDIA}
 """Fields that a spreadsheet can only spell. Messages and tools may be JSON text in any file."""
@@ -78,23 +79,12 @@ def read_records(
     for place, row in itertools.chain(start, records):
         content = next(lines, b"") if is_stored and place.startswith("line") else b""
         if not content:
-            row, content = _as_json(row, [*FIELDS, "documents", "functions", *names])
+            plain = json.loads(json.dumps(row, default=_as_written))
+            content = bytes_of_row(row, plain, [*FIELDS, "documents", "functions", *names])
+            row = plain
         if not isinstance(row, dict | list):
             raise UserError(f"{place} is no JSON object: write each conversation in its own line")
         yield place, row if isinstance(row, dict) else {"messages": row}, content
-
-
-def _as_json(row: object, fields: list[str | None]) -> tuple[Any, bytes]:
-    """Returns a row with the types of JSON, and its bytes for a digest. Versions up to 0.13.0 read
-    Python's spelling of a date, so the bytes differ from theirs if one is in these `fields`."""
-    content = json.dumps(row, default=repr).encode()
-    written = json.dumps(row, default=_as_written).encode()
-    plain = json.loads(written)
-    if written != content and isinstance(plain, dict):
-        earlier = json.loads(content)
-        if [*map(earlier.get, fields)] == [*map(plain.get, fields)]:
-            return plain, content
-    return plain, written
 
 
 def _as_written(value: object) -> str:

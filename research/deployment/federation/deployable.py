@@ -157,7 +157,9 @@ def _texts_of_sites(data: Texts, algorithm: FederatedAlgorithm) -> Texts:
             )
         if needs_unit:
             data = replace(data, **data.private_settings(has_clients=True))
-        return replace(data if data.template is None else data.with_template_text(), client=None)
+        if data.template is not None:
+            data = data.with_template_text()
+        return replace(data.with_template_date(), client=None)
     if needs_unit and data.unit is None:
         raise UserError(
             f"--algorithm {option_name(algorithm)} needs the same unit of privacy at all sites: "

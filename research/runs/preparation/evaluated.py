@@ -44,7 +44,7 @@ def evaluation_settings(experiment: Experiment) -> Json:
 
 def _form(experiment: Experiment) -> Json:
     data = to_json(experiment.data)
-    names = "context", "pack", "template_text", "evaluation_transform"
+    names = "context", "pack", "template_text", "template_date", "evaluation_transform"
     return {name: data[name] for name in names if data.get(name)}
 
 

@@ -175,8 +175,10 @@ def _check_pairs(experiment: Experiment) -> None:
 
 def without_small_files(data: DataConfig) -> DataConfig:
     """Returns the settings of `data` with the text of their schema or their chat template, so that
-    a run depends on no such file."""
-    return data.with_template_text() if isinstance(data, ChatConfig) else without_schema_file(data)
+    a run depends on no such file. A template also gets its date."""
+    if isinstance(data, ChatConfig):
+        return data.with_template_text().with_template_date()
+    return without_schema_file(data)
 
 
 def without_separator(experiment: Experiment) -> Experiment:

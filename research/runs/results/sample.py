@@ -64,7 +64,7 @@ def sample(
     if isinstance(data, ChatConfig):
         assert isinstance(tokenizer, SubwordTokenizer)
         tokenizer = with_template(tokenizer, data.template, data.template_text)
-        template = ChatTemplate(tokenizer)
+        template = ChatTemplate(tokenizer, data.template_date)
         prompts = [template.ask(prompt) for prompt in prompts]
         if loaded.specification.example is None:  # up to version 0.3, training added this token
             start = tokenizer.special_text("bos_token") or ""

@@ -4,7 +4,7 @@ import hashlib
 import json
 import math
 from dataclasses import replace
-from datetime import date
+from datetime import date, timedelta
 
 import numpy as np
 import pyarrow as pa
@@ -19,6 +19,7 @@ from research.algorithms import DPSGD, FedAvg
 from research.data import Natural, SubwordTokenizer
 from research.data.corpus import documents
 from research.data.corpus.tokenize import tokenize_files
+from research.data.texts import chat, chat_template
 from research.data.texts.chat_template import ChatTemplate, with_template
 from research.data.texts.conversations import to_conversation
 from research.data.tokenizers.tokenizer import write_tokenizer
@@ -65,9 +66,9 @@ def tokenizer_with(text=None, begins=True):
 def learned(messages, text=None):
     """Returns the text of all targets, and the names of what the template has left out."""
     tokenizer = tokenizer_with(text)
-    chat = ChatTemplate(tokenizer)
-    tokens, is_target = chat.tokens(to_conversation({"messages": messages}, "line 1"))
-    return tokenizer.decode(tokens[is_target]), [*map(str, chat.omitted)]
+    renderer = ChatTemplate(tokenizer)
+    tokens, is_target = renderer.tokens(to_conversation({"messages": messages}, "line 1"))
+    return tokenizer.decode(tokens[is_target]), [*map(str, renderer.omitted)]
 
 
 def call(arguments, name="lift"):
@@ -315,6 +316,28 @@ def test_a_template_that_shows_the_time_keeps_its_answers():
     assert learned(2 * [QUESTION, ANSWER], text) == (2 * "Yes.<turn>", [])
 
 
+def test_a_run_keeps_the_date_of_its_template(home, monkeypatch):
+    class Tomorrow(date):
+        @classmethod
+        def today(cls):
+            return date.today() + timedelta(days=1)
+
+    text = template(start="{{ strftime_now('%d.%m.%Y') }}")
+    data = chats(home, numbered(), context=32, template_text=text)
+    run = RunConfig(steps=0, directory="run", tensorboard=False, sample_tokens=0)
+    first_day = date.today()
+    research.train(Experiment(TINY, data, run=run))
+    for module in (chat, chat_template):
+        monkeypatch.setattr(module, "date", Tomorrow)
+    later = research.resume("run").experiment.data.load()
+    assert later.tokenizer.decode(later.train.inputs[0]).startswith(f"{first_day:%d.%m.%Y}")
+    # A run of an earlier release has no date.
+    edit(home / "run" / "config.json", lambda config: config["data"].pop("template_date"))
+    assert research.resume("run", steps=1).experiment.data.template_date == str(Tomorrow.today())
+    with pytest.raises(UserError, match="--data.template-date soon is no date"):
+        replace(data, template_date="soon").load()
+
+
 def test_a_template_without_special_tokens_gets_the_end_of_texts():
     text = "{% for m in messages %}{{ m.content }};{% endfor %}"
     assert learned([QUESTION, ANSWER], text)[0] == "Yes.;</s>"
@@ -447,6 +470,16 @@ def test_the_digest_of_a_file_changes_with_the_meaning_of_its_messages(home, ans
     assert data.has_digest(hashlib.sha256((home / "rows.jsonl").read_bytes()).hexdigest()) != (
         is_read_anew
     )
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_read_anew"), [(ANSWER, False), (call('{"a": 1}'), False), (call({"a": 1}), True)]
+)
+def test_the_digest_changes_only_with_the_arguments_of_the_data(home, answer, is_read_anew):
+    needs_text = template().replace("c.function.arguments | tojson", "'' + c.function.arguments")
+    data = chats(home, numbered(answer), context=32, template_text=needs_text).load()
+    of_file = hashlib.sha256((home / "rows.jsonl").read_bytes()).hexdigest()
+    assert data.has_digest(of_file) != is_read_anew
 
 
 @pytest.mark.parametrize(("column", "is_read_anew"), [("created", False), ("completion", True)])
