@@ -9,6 +9,7 @@ that ends the turn always belongs to the answer.
 import contextlib
 import json
 import re
+from collections.abc import Sequence
 from copy import copy
 from datetime import date
 from functools import cached_property
@@ -271,16 +272,16 @@ class ChatTemplate:
             opening, found, rest = self._text(conversation, [*earlier, call]).partition(PROBE)
             if found:
                 probe, closing = call, rest
-                call_start = opening[_shared_start(plain, opening) :]
+                call_start = opening[shared_length(plain, opening) :]
         head, found, tail = self._text(conversation, [*earlier, probe, *later]).partition(PROBE)
         closing, tail = closing.replace(PROBE, ""), tail.replace(PROBE, "")
-        shared = _shared_start(closing, tail)
+        shared = shared_length(closing, tail)
         if shared < len(closing):  # two different tokens can begin with the same characters
             ends = self.tokenizer.encode_with_places(tail)[1][:, 1]
             shared = int(ends[ends <= shared].max(initial=0))
         if not found or not text.endswith(tail[shared:]):
             raise _no_answer(conversation)
-        start = _shared_start(head, text) - _shared_start(call_start[::-1], head[::-1])
+        start = shared_length(head, text) - shared_length(call_start[::-1], head[::-1])
         if before is not None and text.startswith(before):
             start = len(before)
         return start, len(text) - len(tail[shared:])
@@ -410,8 +411,8 @@ def _probing_call(answer: ChatMessage) -> ChatMessage | None:
     return answer | {"tool_calls": [first, *others]}
 
 
-def _shared_start(first: str, second: str) -> int:
-    """Returns the number of characters with which both texts begin."""
+def shared_length(first: Sequence[object], second: Sequence[object]) -> int:
+    """Returns the number of items, such as characters, with which both sequences begin."""
     pairs = enumerate(zip(first, second, strict=False))
     return next((place for place, (a, b) in pairs if a != b), min(len(first), len(second)))
 

@@ -6,9 +6,6 @@
 {"conversations": [...], "chosen": {...}, "rejected": {...}}            two last messages
 """
 
-import itertools
-import operator
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
@@ -18,7 +15,7 @@ from research.base import Tree
 from research.base.meanings import TRAINING, declare
 from research.data.source import Example
 from research.data.texts.chat import Chat, ChatConfig, Groups, PackedConversations, Tokenized
-from research.data.texts.chat_template import ChatTemplate
+from research.data.texts.chat_template import ChatTemplate, shared_length
 from research.data.texts.conversations import LISTS, PAIRS, Conversation, to_conversation
 from research.data.tokenizers.tokenizer import SubwordTokenizer, encode_document
 from research.errors import UserError
@@ -76,7 +73,7 @@ class PreferenceConfig(ChatConfig):
                     "or remove it, or raise --data.max-bytes"
                 )
             texts.append([*encode_document(tokenizer, row[side]).tolist(), *tokenizer.ends()[:1]])
-        shared = _shared_length(*texts)
+        shared = shared_length(*texts)
         return [Chat(np.array(text, np.int32), np.arange(len(text)) >= shared) for text in texts]
 
     def _sequences(self, groups: Groups) -> PackedConversations:
@@ -111,12 +108,8 @@ def _continues(answer: list[Tree], prompt: Tree) -> bool:
 def _without_shared_answers(conversations: list[Conversation]) -> list[Conversation]:
     """Returns both conversations with their common beginning as a prompt, which does not count."""
     first, second = (conversation.messages[:-1] for conversation in conversations)
-    prompt = [message | {"weight": 0} for message in first[: _shared_length(first, second)]]
+    prompt = [message | {"weight": 0} for message in first[: shared_length(first, second)]]
     return [x._replace(messages=[*prompt, *x.messages[len(prompt) :]]) for x in conversations]
-
-
-def _shared_length(first: Sequence[object], second: Sequence[object]) -> int:
-    return len([*itertools.takewhile(bool, map(operator.eq, first, second))])
 
 
 class PairedSequences(PackedConversations):

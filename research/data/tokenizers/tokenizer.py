@@ -187,9 +187,7 @@ class SubwordTokenizer:
         digest = hashlib.sha256(f"subword {size}\n".encode() + text.encode()).hexdigest()
         cached = cache_folder() / "tokenizers" / f"{digest}.json"
         if (content := read_cached(cached)) is not None:
-            tokenizer = tokenizer_from_json(content.decode())
-            assert isinstance(tokenizer, cls)
-            return tokenizer
+            return as_subwords(tokenizer_from_json(content.decode()))
         tokenizer = cls(_learn_byte_pairs(text, size))
         save_atomically(cached, tokenizer.to_json().encode())
         return tokenizer
@@ -462,9 +460,8 @@ def write_tokenizer(tokenizer: Tokenizer, folder: Path) -> None:
 
     The tokenizer of a pretrained model also has its `generation_config.json`.
     """
-    settings: dict[str, Any] = {"clean_up_tokenization_spaces": False}
-    if isinstance(tokenizer, SubwordTokenizer):
-        settings |= tokenizer.settings
+    subwords = as_subwords(tokenizer)
+    settings = {"clean_up_tokenization_spaces": False} | subwords.settings
     settings.pop(TOKEN_IDS, None)
     if generation := settings.pop(GENERATION, None):
         (folder / "generation_config.json").write_text(json.dumps(generation, indent=2) + "\n")
@@ -477,7 +474,7 @@ def write_tokenizer(tokenizer: Tokenizer, folder: Path) -> None:
         settings["padding_side"] = getattr(original, "padding_side", "right")
     # The class of any tokenizer.json. Special classes would change it when they read it.
     settings["tokenizer_class"] = "PreTrainedTokenizerFast"
-    (folder / "tokenizer.json").write_text(_to_huggingface(tokenizer), encoding="utf-8")
+    (folder / "tokenizer.json").write_text(subwords._tokenizer.to_str(), encoding="utf-8")
     (folder / "tokenizer_config.json").write_text(json.dumps(settings, indent=2) + "\n")
 
 
@@ -491,22 +488,16 @@ def special_tokens(tokenizer: Tokenizer) -> dict[str, Any]:
 
 def as_subwords(tokenizer: Tokenizer) -> SubwordTokenizer:
     """Returns a tokenizer of the library `tokenizers` with the same tokens."""
-    from tokenizers import Tokenizer as AnyTokenizer
-
-    if isinstance(tokenizer, SubwordTokenizer):
-        return tokenizer
-    return SubwordTokenizer(AnyTokenizer.from_str(_to_huggingface(tokenizer)), {})
-
-
-def _to_huggingface(tokenizer: Tokenizer) -> str:
-    """Returns the content of a `tokenizer.json`."""
     from tokenizers import Regex, decoders, models, pre_tokenizers
     from tokenizers import Tokenizer as AnyTokenizer
 
     if isinstance(tokenizer, SubwordTokenizer):
-        return json.dumps(json.loads(tokenizer.to_json())["tokenizer"], ensure_ascii=False)
+        return tokenizer
     if isinstance(tokenizer, ByteTokenizer):
-        content = AnyTokenizer(models.BPE(vocab=_letters_of_bytes(), merges=[]))
+        # A printable byte is its own letter. The other bytes take the letters from U+0100 on.
+        letters = sorted(pre_tokenizers.ByteLevel.alphabet())
+        in_their_order = sorted(range(256), key=lambda byte: chr(byte) not in letters)
+        content = AnyTokenizer(models.BPE(dict(zip(letters, in_their_order, strict=True)), []))
         content.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
         content.decoder = decoders.ByteLevel()
     elif isinstance(tokenizer, CharacterTokenizer):
@@ -516,16 +507,4 @@ def _to_huggingface(tokenizer: Tokenizer) -> str:
         content.decoder = decoders.Fuse()
     else:
         raise UserError(f"a {type(tokenizer).__name__} cannot be written for Hugging Face")
-    return content.to_str()
-
-
-def _letters_of_bytes() -> dict[str, int]:
-    """Returns the bytes by the printable letters that stand for them in byte-level tokenizers.
-
-    Printable bytes stand for themselves, and the others for the letters from U+0100 on.
-    """
-    printable = {*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)}
-    others = [byte for byte in range(256) if byte not in printable]
-    letters = {byte: byte for byte in printable}
-    letters |= {byte: 256 + number for number, byte in enumerate(others)}
-    return {chr(letter): byte for byte, letter in letters.items()}
+    return SubwordTokenizer(content)
