@@ -40,7 +40,7 @@ def export_adapter(
     model, adapter, base = experiment.model, experiment.adapter, experiment.run.initialize_from
     if adapter is None:
         raise UserError("this run trained a whole model, not an adapter: leave --only-adapter out")
-    modules: list[Tree] = trained._stored_modules()
+    modules: list[Tree] = trained.placed_modules()
     is_one_lora = isinstance(adapter, LoRA) and not adapter.trained and not trained.is_ensemble
     peft_knows_names = isinstance(model, TransformerConfig | ConvertedConfig)
     if is_one_lora and peft_knows_names and fits_hugging_face(trained, experiment):

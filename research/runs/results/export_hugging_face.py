@@ -92,7 +92,7 @@ def export_for_hugging_face(
     if isinstance(model, TransformerConfig):
         if tokenizer is None:
             raise UserError("this run has no tokenizer for a Hugging Face folder: use --format jax")
-        module = trained._stored_modules()[0]
+        module = trained.placed_modules()[0]
         if isinstance(module, nnx.Module):
             parameters = unmerged(module)
         else:
@@ -127,7 +127,7 @@ def _export_classifier(trained: TrainedModel, model: object, source: Path, folde
         parameters = merged(trained.module)
         on_process_0(lambda: export_classifier(model, parameters, outputs, source, folder))
     if not isinstance(model, ImageClassifierConfig):
-        on_process_0(lambda: _add_tokenizer_of_classifier(model, trained.schema, source, folder))
+        on_process_0(lambda: add_tokenizer_of_classifier(model, trained.schema, source, folder))
 
 
 def outputs_of(trained: TrainedModel) -> Outputs:
@@ -146,7 +146,7 @@ def outputs_of(trained: TrainedModel) -> Outputs:
     return Outputs(getattr(targets, "names", None) or numbers)
 
 
-def _add_tokenizer_of_classifier(model: object, schema: Schema, source: Path, folder: Path) -> None:
+def add_tokenizer_of_classifier(model: object, schema: Schema, source: Path, folder: Path) -> None:
     """Writes a tokenizer with which a pipeline makes the run's inputs, also in a batch."""
     if isinstance(schema.any_inputs, TextInputs):
         tokenizer = copy(tokenizer_of(schema.any_inputs))

@@ -66,7 +66,7 @@ def export_function(
 
     Returns the reason if there is no function. With several processes, all must call this.
     """
-    modules = model._stored_modules()
+    modules = model.placed_modules()
     types = model.input_types if inputs is None else _types_of(inputs)
     call = _call_of(modules[0], function)
     weights, pure = _pure_function(model, modules, call, function is None and inputs is None)
@@ -102,7 +102,7 @@ def origins_of_function(
     """Returns the origins of the arrays that a named `function` has brought into `function.jax`."""
     if function is None or problem:
         return []
-    modules = model._stored_modules()
+    modules = model.placed_modules()
     weights, pure = _pure_function(model, modules, _call_of(modules[0], function), decodes=False)
     shapes = {name: jax.ShapeDtypeStruct(a.shape, a.dtype) for name, a in weights.items()}
     types = model.input_types if inputs is None else _types_of(inputs)

@@ -21,7 +21,7 @@ class OwnWeights(TrainedModel):
     def take(self, module: nnx.Module, has_adapter: bool) -> None:
         """Raises UserError unless `module` has the form of the run's. If the run `has_adapter`,
         that includes its rank."""
-        stored = super()._stored_modules()[0]
+        stored = super().placed_modules()[0]
         if type(module) is not type(stored):
             raise UserError(
                 f"`module` is a {type(module).__name__}, but this run has a "
@@ -37,7 +37,7 @@ class OwnWeights(TrainedModel):
                 )
         self._module = module
 
-    def _stored_modules(self) -> list[nnx.Module]:
+    def placed_modules(self) -> list[nnx.Module]:
         return [nnx.clone(self._module)]
 
     def outputs(self, inputs: Tree) -> Tree:

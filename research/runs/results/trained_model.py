@@ -251,14 +251,15 @@ class TrainedModel:
     def modules(self) -> list[nnx.Module]:
         """The Flax module with its trained weights on the host, or one for each member of an
         ensemble that is not frozen. With several processes, all must ask for it."""
-        modules = self._stored_modules()
+        modules = self.placed_modules()
         for module in modules:
             arrays = nnx.state(module, nnx.Not(nnx.RngState))
             nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), arrays))
         return modules
 
-    def _stored_modules(self) -> list[nnx.Module]:
-        """Returns the `modules`, with their arrays where they are."""
+    def placed_modules(self) -> list[nnx.Module]:
+        """Returns the `modules` with their arrays on the devices, so that an export can gather one
+        layer at a time. An array in a stack or on a host is a `Layers`."""
         return stored_modules(self._functions, self._state)
 
     @property
