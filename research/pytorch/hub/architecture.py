@@ -73,6 +73,8 @@ class Architecture(NamedTuple):
             )
         if self.classes is not None:
             settings |= {"num_labels": self.classes, "problem_type": None}
+        if isinstance(settings.get("text_config"), dict):  # the decoder of a multimodal model
+            settings["text_config"]["use_cache"] = False
         with quiet():
             return library_config(settings | {"use_cache": False})
 

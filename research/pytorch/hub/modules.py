@@ -64,9 +64,10 @@ class HubModel(nnx.Module):
         """Writes a folder for `transformers`, with merged adapters. All processes must call."""
         module = self.architecture.on_meta()
         self.network.to_torch(module)
-        module.config.use_cache = True
-        if getattr(module, "generation_config", None):
-            module.generation_config.use_cache = True
+        text_config = getattr(module.config, "text_config", None)
+        for config in (module.config, text_config, getattr(module, "generation_config", None)):
+            if config is not None:
+                config.use_cache = True
         if outputs is not None:
             module.config.update(outputs.settings())
             head = outputs.in_units(module.state_dict(), self.architecture.output_layer())
