@@ -122,6 +122,12 @@ def test_a_config_that_differs_between_layers_is_probed():
     assert separates_documents(module)
 
 
+def test_the_decoder_of_a_multimodal_model_trains_without_a_cache():
+    config = shrunk(transformers.AutoConfig.for_model("qwen3_5"), "texts")
+    module = Architecture(config.to_json_string(), "texts", classes=3, padding=0).on_meta()
+    assert not module.config.text_config.use_cache
+
+
 def test_a_causal_mask_among_the_stored_buffers_is_probed():
     config = shrunk(transformers.MiniMaxConfig(), "tokens")
     assert not separates_documents(Architecture(config.to_json_string(), "tokens").on_meta())
@@ -300,3 +306,11 @@ def test_a_drawn_family_is_exported_or_refused_at_the_start(task, tmp_path):
     drawn = (family for each, family in families() if each == task)
     verdicts = (verdict_of(task, family, tmp_path / family) for family in drawn)
     assert any(verdict.kind != "no tiny model" for verdict in verdicts)
+
+
+@pytest.mark.fuzz(seeds=[115, 120, 133])
+def test_a_drawn_module_has_the_results_of_its_pipeline(seed, tmp_path):
+    first = seed % len(families())
+    drawn = families()[first:] + families()[:first]
+    verdicts = (verdict_of(*pair, tmp_path / "-".join(pair), with_run=False) for pair in drawn)
+    assert any(verdict.kind == "exported" for verdict in verdicts)
