@@ -30,6 +30,7 @@ from research.learner.evaluation.totals import text_metrics
 from research.models import huggingface
 from research.models.sampling.generation import Sampling
 from research.models.specification import Specification
+from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.pretrained import with_known_base
 from research.runs.results.sample import sample
 from tests.releases.stored import edit, use_one_device
@@ -316,26 +317,48 @@ def test_a_template_that_shows_the_time_keeps_its_answers():
     assert learned(2 * [QUESTION, ANSWER], text) == (2 * "Yes.<turn>", [])
 
 
-def test_a_run_keeps_the_date_of_its_template(home, monkeypatch):
-    class Tomorrow(date):
-        @classmethod
-        def today(cls):
-            return date.today() + timedelta(days=1)
+class Tomorrow(date):
+    @classmethod
+    def today(cls):
+        return date.today() + timedelta(days=1)
 
-    text = template(start="{{ strftime_now('%d.%m.%Y') }}")
-    data = chats(home, numbered(), context=32, template_text=text)
-    run = RunConfig(steps=0, directory="run", tensorboard=False, sample_tokens=0)
-    first_day = date.today()
-    research.train(Experiment(TINY, data, run=run))
+
+def wait_a_day(monkeypatch):
     for module in (chat, chat_template):
         monkeypatch.setattr(module, "date", Tomorrow)
-    later = research.resume("run").experiment.data.load()
-    assert later.tokenizer.decode(later.train.inputs[0]).startswith(f"{first_day:%d.%m.%Y}")
-    # A run of an earlier release has no date.
-    edit(home / "run" / "config.json", lambda config: config["data"].pop("template_date"))
-    assert research.resume("run", steps=1).experiment.data.template_date == str(Tomorrow.today())
+
+
+def first_text(config):
+    data = config.load()
+    return data.tokenizer.decode(data.train.inputs[0])
+
+
+DATED = template(start="{{ strftime_now('%Y-%m-%d') }}")
+
+
+def test_prepared_chats_keep_the_date_of_their_template(home, monkeypatch):
+    given = chats(home, numbered(), context=32, template_text=DATED)
+    prepared = without_small_files(given)
+    wait_a_day(monkeypatch)
+    assert first_text(prepared).startswith(prepared.template_date)
+    assert first_text(prepared) != first_text(given)
+    assert without_small_files(chats(home, numbered())).template_date is None
     with pytest.raises(UserError, match="--data.template-date soon is no date"):
-        replace(data, template_date="soon").load()
+        replace(given, template_date="soon").load()
+
+
+@pytest.mark.exhaustive
+def test_a_run_continues_with_the_date_of_its_first_day(home, monkeypatch):
+    data = chats(home, numbered(), context=32, template_text=DATED)
+    run = RunConfig(steps=1, directory="run", tensorboard=False, sample_tokens=0)
+    text = first_text(research.train(Experiment(TINY, data, run=run)).experiment.data)
+    wait_a_day(monkeypatch)
+    assert first_text(research.resume("run", {"data.batch": 1}).experiment.data) == text
+    repeated = research.train(Experiment(TINY, replace(data, batch=1), run=run), if_exists="resume")
+    assert first_text(repeated.experiment.data) == text
+    # A run of an earlier release has no date, and keeps that of its next start.
+    edit(home / "run" / "config.json", lambda config: config["data"].pop("template_date"))
+    assert research.resume("run", steps=2).experiment.data.template_date == str(Tomorrow.today())
 
 
 def test_a_template_without_special_tokens_gets_the_end_of_texts():
