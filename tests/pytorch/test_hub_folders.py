@@ -128,6 +128,12 @@ def test_the_decoder_of_a_multimodal_model_trains_without_a_cache():
     assert not module.config.text_config.use_cache
 
 
+@pytest.mark.exhaustive
+def test_a_family_with_an_unknown_operation_is_told_one_fix(tmp_path):
+    verdict = verdict_of("texts", "fnet", tmp_path, with_run=False)
+    assert verdict.cause.endswith("fourier.self`: choose another --model")
+
+
 def test_a_causal_mask_among_the_stored_buffers_is_probed():
     config = shrunk(transformers.MiniMaxConfig(), "tokens")
     assert not separates_documents(Architecture(config.to_json_string(), "tokens").on_meta())

@@ -32,7 +32,8 @@ def _converted(architecture: Architecture) -> TorchModule:
     try:
         return from_torch(module, **architecture.example(), check=False)
     except UserError as error:  # its fix is for the author of a module
-        cause, _, _ = error.args[0].removeprefix(f"{error.place}: ").rpartition(": ")
+        sentence = error.args[0].removeprefix(f"{error.place}: ")
+        cause, _, _ = sentence.partition("operations={")[0].rpartition(": ")  # a dict has a colon
         raise UserError(
             f"{type(module).__name__} cannot be converted from PyTorch, because {cause}: choose "
             "another --model"
