@@ -113,8 +113,9 @@ def shrunk(config, task, kept=None):
         is_number = own_name in defaults and not isinstance(defaults[own_name], list | tuple)
         if is_number and name != kept:
             settings[own_name] = size
-    if isinstance(defaults.get("depths"), list | tuple):  # the blocks of each stage
-        settings["depths"] = [1] * len(defaults["depths"])
+    for name in ("depths", "block_sizes"):  # the blocks of each stage
+        if isinstance(defaults.get(name), list | tuple):
+            settings[name] = [1] * len(defaults[name])
     if task != "tokens":
         settings.pop("is_decoder", None)
     for name in config.sub_configs:

@@ -131,7 +131,8 @@ def test_the_decoder_of_a_multimodal_model_trains_without_a_cache():
 @pytest.mark.exhaustive
 def test_a_family_with_an_unknown_operation_is_told_one_fix(tmp_path):
     verdict = verdict_of("texts", "fnet", tmp_path, with_run=False)
-    assert verdict.cause.endswith("fourier.self`: choose another --model")
+    assert verdict.cause.endswith(": choose another --model")
+    assert "no rule for aten._fft_c2c" in verdict.cause and "from_torch" not in verdict.cause
 
 
 def test_a_causal_mask_among_the_stored_buffers_is_probed():

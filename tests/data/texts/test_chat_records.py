@@ -343,6 +343,9 @@ def test_prepared_chats_keep_the_date_of_their_template(home, monkeypatch):
     assert first_text(prepared).startswith(prepared.template_date)
     assert first_text(prepared) != first_text(given)
     assert without_small_files(chats(home, numbered())).template_date is None
+    fedavg = FedAvg(partition=Natural(), clients_per_round=2)
+    across_owners = Experiment(TINY, given, algorithm=fedavg)
+    assert deployable(across_owners, sites=2).data.template_date == str(Tomorrow.today())
     with pytest.raises(UserError, match="--data.template-date soon is no date"):
         replace(given, template_date="soon").load()
 
@@ -353,12 +356,14 @@ def test_a_run_continues_with_the_date_of_its_first_day(home, monkeypatch):
     run = RunConfig(steps=1, directory="run", tensorboard=False, sample_tokens=0)
     text = first_text(research.train(Experiment(TINY, data, run=run)).experiment.data)
     wait_a_day(monkeypatch)
-    assert first_text(research.resume("run", {"data.batch": 1}).experiment.data) == text
-    repeated = research.train(Experiment(TINY, replace(data, batch=1), run=run), if_exists="resume")
+    resumed = research.resume("run", {"data.batch": 1, "run.steps": 2})
+    assert first_text(resumed.experiment.data) == text
+    changed = Experiment(TINY, replace(data, batch=1), run=replace(run, steps=2))
+    repeated = research.train(changed, if_exists="resume")
     assert first_text(repeated.experiment.data) == text
     # A run of an earlier release has no date, and keeps that of its next start.
     edit(home / "run" / "config.json", lambda config: config["data"].pop("template_date"))
-    assert research.resume("run", steps=2).experiment.data.template_date == str(Tomorrow.today())
+    assert research.resume("run", steps=3).experiment.data.template_date == str(Tomorrow.today())
 
 
 def test_a_template_without_special_tokens_gets_the_end_of_texts():
