@@ -161,7 +161,12 @@ def publish_config(task, config, folder):
         size = auto_class.from_config(config).num_parameters()
     if size > MAX_PARAMETERS:
         raise ValueError(f"it has {size:,} parameters")
-    publish(folder, config, auto_class)
+    module = publish(folder, config, auto_class)
+    # AFMoE's router begins at 0, so all experts tie, and each library may choose others.
+    if zeros := [x for x in module.parameters() if x.ndim == 2 and not x.any()]:
+        for matrix in zeros:
+            torch.nn.init.normal_(matrix, std=SMALL["initializer_range"])
+        module.save_pretrained(folder)
     if task == "images":
         side = size_of_images(config)
         transformers.BitImageProcessorPil(size=side, crop_size=side).save_pretrained(folder)
@@ -280,7 +285,8 @@ def loaded(config: ConvertedConfig, specification: Specification, base: Path) ->
 
 
 class TooSlow(BaseException):
-    """Ends a family's trial. It is no `Exception`, which would become a refusal."""
+    """Ends a family's trial. It is no `Exception`, which would become a refusal. Inside PyTorch's
+    C++ code, it may end the process instead."""
 
 
 def end_trial(*_):
