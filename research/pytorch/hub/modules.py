@@ -32,7 +32,8 @@ def _converted(architecture: Architecture) -> TorchModule:
     try:
         return from_torch(module, **architecture.example(), check=False)
     except UserError as error:  # its fix is for the author of a module
-        cause, _, _ = error.args[0].removeprefix(f"{error.place}: ").rpartition(": ")
+        sentence = error.args[0].removeprefix(f"{error.place}: ")
+        cause, _, _ = sentence.partition("operations={")[0].rpartition(": ")  # a dict has a colon
         raise UserError(
             f"{type(module).__name__} cannot be converted from PyTorch, because {cause}: choose "
             "another --model"
@@ -64,9 +65,10 @@ class HubModel(nnx.Module):
         """Writes a folder for `transformers`, with merged adapters. All processes must call."""
         module = self.architecture.on_meta()
         self.network.to_torch(module)
-        module.config.use_cache = True
-        if getattr(module, "generation_config", None):
-            module.generation_config.use_cache = True
+        text_config = getattr(module.config, "text_config", None)
+        for config in (module.config, text_config, getattr(module, "generation_config", None)):
+            if config is not None:
+                config.use_cache = True
         if outputs is not None:
             module.config.update(outputs.settings())
             head = outputs.in_units(module.state_dict(), self.architecture.output_layer())

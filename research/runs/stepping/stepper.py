@@ -352,10 +352,14 @@ class Stepper:
     def model(self) -> TrainedModel:
         """The model of this step, like `Run.model`."""
         schema: Any = self._setup.data.schema
-        engine = self._training.engine
-        data = self._setup.experiment.data
         return TrainedModel(
-            engine, self._setup.mesh, self._run.state, self.steps, lambda: schema, data
+            self._training.engine,
+            self._setup.mesh,
+            self._run.state,
+            self.steps,
+            lambda: schema,
+            self._setup.experiment.data,
+            self._setup.data.is_transformed,
         )
 
     @property

@@ -72,10 +72,10 @@ class Bench:
             for _ in range(STEPS)
         ]
         self.batches = [place_batch(rows, sharding, 4) for rows in self.rows]
-        self._engine: dict[ParameterServerAlgorithm, ServerEngine] = {}
+        self._engines: dict[ParameterServerAlgorithm, ServerEngine] = {}
 
     def engine(self, algorithm: ParameterServerAlgorithm) -> Any:
-        if algorithm not in self._engine:
+        if algorithm not in self._engines:
             model, data = (
                 MLPConfig(widths=(8,), activation="tanh"),
                 shapes_only(TABLE, "examples", 64),
@@ -83,8 +83,8 @@ class Bench:
             setup = Setup(model, data, OPTIMIZER, self.mesh, STEPS, batch_size=4)
             engine = algorithm.engine(setup)
             assert isinstance(engine, ServerEngine)
-            self._engine[algorithm] = engine
-        return self._engine[algorithm]
+            self._engines[algorithm] = engine
+        return self._engines[algorithm]
 
     def worker(self, algorithm: ParameterServerAlgorithm) -> Worker:
         return Worker(self.engine(algorithm), lambda step: self.batches[step])
