@@ -396,6 +396,8 @@ def test_the_transform_in_a_data_class_is_not_lost_in_silence(tmp_path):
         run.predict(np.full((2, 3), 70, np.float32))
     with pytest.raises(UserError, match="lost-transform"):
         research.export(run, tmp_path / "model")
+    with pytest.raises(UserError, match="need the `evaluation_transform` of this run"):
+        research.Stepper(experiment).model.predict(np.full((2, 3), 70, np.float32))
 
 
 def test_an_empty_row_of_a_workbook_shifts_no_prediction(loaded, tmp_path):
