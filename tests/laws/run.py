@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 
 from research.algorithms import Algorithm, Synchronous
+from research.algorithms.programs import EVALUATE
 from research.experiment import Experiment, MeshConfig, PipelineConfig, RunConfig, ShardingConfig
 from research.learner.evaluation.totals import sums_of
 from research.runs.preparation.prepare import prepare
@@ -92,7 +93,7 @@ class Run:
         by the state after the last step. The last batch of the split is padded."""
         with jax.set_mesh(self.mesh):
             batches = self.training.evaluation_batches(self.setup.data.validation)
-            sums = sums_of(self.training.call("evaluate"), self.state, batches)
+            sums = sums_of(self.training.call(EVALUATE), self.state, batches)
             return {name: float(values.sum()) for name, values in sums.items()}
 
     def program(self) -> str:
