@@ -328,8 +328,9 @@ def test_clients_differ_in_their_sequence_lengths():
         expected, losses = by_hand(jax.jit(with_loss), expected, clients)
         assert_close((step.unreplicate(state), value), (expected, np.mean(losses)))
     assert step.metrics(state)["clients_dropped"] == 0
+    assert step.check(state, clients)  # they share a program
     with pytest.raises(UserError, match="pass clients of one length"):
-        step.check(state, clients)
+        step.check(state, sequences((8, 3), (8, 5), (8, 3)))
 
 
 @pytest.mark.exhaustive

@@ -5,7 +5,8 @@ roles.py          which arrays are the state, the keys and the batch
 weights.py        which arrays are trained, and which others are copies of them
 results.py        how the results of the replicas combine into those of the whole batch
 direction.py      whether an update descends its gradient as it is
-short_batches.py  the program of a whole batch, masked to its first examples
+masks.py          the program of a whole batch, masked to fewer examples or tokens
+sizes.py          the numbers of that program that follow the shape of its batch
 dataflow.py       the inputs from which each value of a step is computed
 terms.py          the inputs that reach a value entry by entry, as a weight reaches its update
 statistics.py     which values are sums, means or extremes over the examples

@@ -303,14 +303,24 @@ class LocalStep:
         """Returns the estimate by which models or examples run side by side."""
         return Workload.of(lambda: (self.roles.flow.program, self.rows), self.plan.mesh)
 
-    def program_for(self, rows: int) -> Jaxpr:
-        """Returns the step for so many `rows` on the devices of a replica, with JAX's gradient."""
-        axes = {len(self.state_shapes) + number: axis for number, axis in self.batch_axes.items()}
+    def program_for(self, batch: Sequence[Sequence[int]]) -> Jaxpr:
+        """Returns the step on the devices of a replica, with JAX's gradient, for other shapes of
+        the arrays in its `batch`. See `batch_like` for these."""
+        inputs = [*self.input_shapes]
+        for number, shape in zip(sorted(self.batch_axes), self.batch_like(batch), strict=True):
+            inputs[number] = shape
+        call = Flat.of(self._call.call([*self.state_shapes, *inputs]))
         mesh = self.mesh.abstract_mesh.update_axis_types({"replica": AxisType.Manual})
-        program, _ = trace_step(
-            self._as_written, _resized(self._call, axes, lambda _: rows), None, mesh
-        )
+        program, _ = trace_step(self._as_written, call, None, mesh)
         return program
+
+    def batch_like(self, batch: Sequence[Sequence[int]]) -> list[jax.ShapeDtypeStruct]:
+        """Returns the inputs of the batch with other shapes, which have the examples first."""
+        inputs = []
+        for number, (rows, *sizes) in zip(sorted(self.batch_axes), batch, strict=True):
+            sizes.insert(self.batch_axes[number], rows)
+            inputs.append(self.input_shapes[number].update(shape=tuple(sizes)))
+        return inputs
 
     # A step -------------------------------------------------------------------------------------
 

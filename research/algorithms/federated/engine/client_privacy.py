@@ -223,7 +223,7 @@ class PrivateRounds(FederatedStep):
         update = self._algorithm.upload(local.weights.of(local.state_shapes), ())
         key = self._keys.at(drawn.number, NOISE)
         secret = self._algorithm.noise_input(key, update, len(numbers))
-        local, inputs = self._round_of(others, named, sample, secret)
+        local, inputs = self._round_of(local, others, named, sample, secret)
         for name in () if members else ("present", "sampled", "steps"):
             inputs.batch.info[name][:] = 0
         return local, _DrawnInputs(*inputs)

@@ -7,22 +7,20 @@ The step is the clients' local step. Its state has three parts:
     all else it changes   is averaged over the clients, as the statistics of BatchNorm are
 
 A program serves all rounds that fit into its room, and takes examples of one shape. If the clients
-differ in their sequence lengths, a round runs one program for each length, and then the server's.
+need several such shapes, a round runs one program for each, and then the server's.
 """
 
 import itertools
-import math
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
-from functools import cache, partial
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from functools import cache
 from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.extend.core import Jaxpr
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.batching_step import BatchingStep
@@ -39,8 +37,16 @@ from research.algorithms.federated.engine.round import (
 from research.algorithms.federated.engine.step_clients import (
     ModelOfStep,
     RoundOfStep,
-    ShortBatches,
     takes_all_steps,
+)
+from research.algorithms.federated.engine.step_shapes import (
+    WAY,
+    BatchShape,
+    Fit,
+    Lengths,
+    ShapesOfStep,
+    Way,
+    Ways,
 )
 from research.algorithms.step_state import CheckedBatches, Inputs, State
 from research.base import Tree
@@ -50,18 +56,15 @@ from research.errors import RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_of_cost
 from research.learner import Batch, StepMetrics
 from research.learner.stack import check_divides
-from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.local_steps.local_step import LocalStep
-from research.parallel.local_steps.short_batches import dependence_on_size
 from research.parallel.steps.jit import Jit
 
 OF_RUNS = "failure_rate", "stragglers", "attack", "fine_tuning_steps", "local_statistics"
 """The settings for which a run chooses or evaluates the clients itself."""
 MANY_COPIES = 3
 """Number of copies of the step for short batches above which a round warns of their compilation."""
-MOST_MASKED = 2**29
-"""Number of entries that a masked step may compute. It has no microbatches, remat or kernels."""
+MANY_LENGTHS = 20
+"""Number of lengths with their own programs at which it does so. Masked ones do not reach that."""
 
 
 @jax.tree_util.register_static
@@ -77,7 +80,7 @@ class _Cohort(NamedTuple):
 
     info: Batch
     examples: Batch  # [clients, share, ...]
-    short: ShortBatches
+    ways: Ways
     secret: np.ndarray | None
     """The key of the round's noise, if it has privacy."""
     part: _OnlyClients | ClientResults | None = None
@@ -90,6 +93,17 @@ class _Parts:
     """The batch of a round whose clients have examples of several shapes."""
 
     calls: list[tuple[LocalStep, Inputs]]
+
+
+class _Present(NamedTuple):
+    """A client that a program trains."""
+
+    examples: Batch
+    fit: Fit
+
+    @property
+    def size(self) -> int:
+        return size_of(self.examples)
 
 
 class _Answers(NamedTuple):
@@ -109,8 +123,9 @@ class FederatedStep(BatchingStep):
         self._num_clients: int = getattr(algorithm.partition, "num_clients", 0)
         self._sizes: set[int] = set()
         """The numbers of examples that clients have had so far."""
-        self._short: dict[LocalStep, ShortBatches] = {}
-        self._dependence = cache(partial(_dependence_on_size, cache(_maskable_program)))
+        self._shapes_of = cache(ShapesOfStep)
+        self._ways: dict[tuple[LocalStep, bool], Ways] = {}
+        """Those of each step so far, for examples with and without padding."""
         self._last_round: _Answers | None = None
 
     def _new_engine(self, local: LocalStep) -> RoundOfStep:
@@ -147,7 +162,7 @@ class FederatedStep(BatchingStep):
     # A round ------------------------------------------------------------------------------------
 
     def _inputs(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> tuple[LocalStep, Inputs]:
-        _, _, given = self._beside_batch(others, named)
+        usual, _, given = self._beside_batch(others, named)
         clients = self._clients_in(given, "a call is a round: pass its clients")
         cohort = self._algorithm.clients_per_round
         if len(clients) != cohort:
@@ -156,7 +171,7 @@ class FederatedStep(BatchingStep):
                 "so many, or change that setting"
             )
         self._check_clients([*clients], [*map(size_of, clients.values())])
-        return self._round_of(others, named, clients)
+        return self._round_of(usual, others, named, clients)
 
     def _clients_in(self, given: Sequence[Tree], advice: str) -> dict[int, Batch]:
         """Returns the examples of each client, `given` a mapping for each argument of the batch."""
@@ -178,21 +193,27 @@ class FederatedStep(BatchingStep):
 
     def _round_of(
         self,
+        usual: LocalStep,
         others: tuple[Tree, ...],
         named: dict[str, Tree],
         clients: dict[int, Batch],
         secret: np.ndarray | None = None,
     ) -> tuple[LocalStep, Inputs]:
-        """Returns the inputs for some `clients`. One without examples takes no part."""
+        """Returns the inputs for some `clients`. One without examples takes no part. The `usual`
+        step has the batch of `init`."""
         takes_part = {number: size_of(examples) > 0 for number, examples in clients.items()}
-        by_shapes: dict[Hashable, dict[int, Batch]] = defaultdict(dict)
+        groups: dict[tuple[Lengths, bool], dict[int, _Present]] = defaultdict(dict)
         for number in filter(takes_part.get, clients):
             examples = clients[number]
-            by_shapes[*(array.shape[1:] for array in examples.values())][number] = examples
+            lengths = tuple(array.shape[1:] for array in examples.values())
+            fit = self._shapes_of(usual).fit(lengths, self._batch_sizes(size_of(examples)))
+            groups[fit.room, fit.room != lengths][number] = _Present(examples, fit)
         calls = []
-        for alike in by_shapes.values():
-            local, shared = self._local_for(others, named, *next(iter(alike.items())))
-            calls.append((local, Inputs(shared, self._cohort(local, takes_part, alike, secret))))
+        for (room, is_padded), present in groups.items():
+            local, shared = self._local_for(others, named, next(iter(present)), room)
+            ways = self._ways_for(local, is_padded, present)
+            cohort = self._cohort(local, takes_part, present, ways, secret)
+            calls.append((local, Inputs(shared, cohort)))
         if len(calls) == 1:
             return calls[0]
         if len({_shapes_of_outputs(local) for local, _ in calls}) > 1:
@@ -202,16 +223,19 @@ class FederatedStep(BatchingStep):
             )
         return local, Inputs(shared, _Parts(calls))
 
+    def _batch_sizes(self, examples: int) -> tuple[int, ...]:
+        """Returns the sizes of the batches that a client with so many `examples` gets to."""
+        rows = self._first.rows
+        most = self._algorithm.local_work(rows).max_steps
+        read = min(examples, most * rows) if most else examples
+        return tuple(dict.fromkeys([min(read, rows), read % rows or rows]))
+
     def _local_for(
-        self, others: tuple[Tree, ...], named: dict[str, Tree], client: int, examples: Batch
+        self, others: tuple[Tree, ...], named: dict[str, Tree], client: int, lengths: Lengths
     ) -> tuple[LocalStep, list[Tree]]:
-        """Returns the local step for whole batches of such `examples`, and its shared inputs."""
+        """Returns the local step for whole batches of such `lengths`, and its shared inputs."""
         first = self._first
-        shapes = []
-        for number, axis in sorted(first.batch_axes.items()):
-            sizes = [*examples[str(number)].shape[1:]]
-            sizes.insert(axis, first.rows)
-            shapes.append(first.input_shapes[number].update(shape=tuple(sizes)))
+        shapes = first.batch_like(BatchShape(first.rows, lengths).of_arrays())
         problem = f"the examples of client {client} are not like the batch of `init`"
         try:
             local, shared, _ = self._beside_batch(others, named, shapes)
@@ -244,13 +268,14 @@ class FederatedStep(BatchingStep):
         self,
         local: LocalStep,
         takes_part: dict[int, bool],
-        present: dict[int, Batch],
+        present: dict[int, _Present],
+        ways: Ways,
         secret: np.ndarray | None,
     ) -> _Cohort:
         """Returns the batch for the clients of a round, of which this program has the `present`."""
         numbers = [*takes_part]
         sizes = np.zeros(self._round(local).population.cohort, int)
-        sizes[: len(numbers)] = [size_of(present[n]) if n in present else 0 for n in numbers]
+        sizes[: len(numbers)] = [present[n].size if n in present else 0 for n in numbers]
         work = self._algorithm.local_work(local.rows)
         steps = np.minimum(-(-sizes // local.rows) * work.epochs, work.max_steps or np.inf)
         by_device = np.minimum(sizes, steps * local.rows).reshape(local.mesh.shape[DEVICE], -1)
@@ -260,30 +285,29 @@ class FederatedStep(BatchingStep):
         room = _next_power(4, by_device.sum(axis=1).max(initial=64))
         on_device = DeviceExamples(np.array([room]), by_device.shape[1])
 
-        examples = jax.tree.map(lambda *arrays: np.concatenate(arrays), *present.values())
+        examples = _in_one_batch([*present.values()], ways, local.rows)
         info, examples = given_round(numbers, sizes, examples, work, on_device)
         info["sampled"] = np.pad([*takes_part.values()], (0, len(sizes) - len(numbers)))
-        last_batches = np.count_nonzero(info["order"], axis=2)
-        short = self._short_batches(local, {*np.unique(last_batches).tolist()} - {0, local.rows})
-        return _Cohort(info, examples, short, secret)
+        return _Cohort(info, examples, ways, secret)
 
-    def _short_batches(self, local: LocalStep, sizes: set[int]) -> ShortBatches:
-        """Returns how to take batches of these `sizes`. All ways of earlier rounds stay, so that
-        the programs stop changing."""
-        short = self._short.get(local, ShortBatches())
-        for size in sizes - short.copies:
-            usual = self._dependence(local, 2 * local.rows)
-            if usual is not None and self._dependence(local, size) == usual:
-                short = replace(short, are_masked=True)
-            else:
-                short = replace(short, copies=short.copies | {size})
-        if len(short.copies) > MANY_COPIES:
+    def _ways_for(self, local: LocalStep, is_padded: bool, present: dict[int, _Present]) -> Ways:
+        """Returns the ways for the batches of some clients. All ways of earlier rounds stay, so
+        that the programs stop changing."""
+        first = Ways() if is_padded else Ways((Way(local.rows),))
+        needed = [route.way for client in present.values() for route in client.fit.routes.values()]
+        ways = self._ways.get((local, is_padded), first).with_more(needed)
+        if sum(way.rows < local.rows for way in ways.ways) > MANY_COPIES:
             warn_of_cost(
                 "this step cannot be masked, so each new size of a last batch compiles the round "
                 f"with one more copy of it: give each client a multiple of {local.rows} examples"
             )
-        self._short[local] = short
-        return short
+        self._ways[local, is_padded] = ways
+        if len(self._ways) == MANY_LENGTHS:
+            warn_of_cost(
+                "this step cannot be masked along its sequences, so each new length compiles the "
+                "round: pad your clients to a few lengths"
+            )
+        return ways
 
     def _run(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         if not isinstance(inputs.batch, _Parts):
@@ -299,16 +323,16 @@ class FederatedStep(BatchingStep):
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         if isinstance(inputs.batch, _Parts):
             raise UserError(
-                "a round with several lengths runs one program for each: to check or inspect it, "
+                "a round with several lengths runs several programs: to check or inspect it, "
                 "pass clients of one length"
             )
         round_ = self._round(local)
-        info, examples, short, secret, results = inputs.batch
+        info, examples, ways, secret, results = inputs.batch
         before: FederatedState = self._with_model(local, state)
         clients = before.clients
         if not isinstance(results, ClientResults):
             # Clients do not read the server's optimizer. They get the step's other arrays there.
-            sent = before._replace(optimizer=(state.arrays, inputs.shared, short), clients=())
+            sent = before._replace(optimizer=(state.arrays, inputs.shared, ways), clients=())
             results, kept = round_.run_clients(sent, info, round_.load(before, info), examples)
             clients = round_.store(before, info, kept, before.parameters)
         if isinstance(inputs.batch.part, _OnlyClients):
@@ -353,12 +377,12 @@ class FederatedStep(BatchingStep):
         rows = np.arange(local.rows)  # the clients take turns
         clients = rows % cohort
         positions = (clients - clients % per_device) * share + info["order"][clients, 0, rows]
-        return state.arrays, {int(n): x[positions] for n, x in joined(examples).items()}
+        return state.arrays, {n: x[positions] for n, x in _of_user(examples).items()}
 
     def _checked_batches(self, local: LocalStep, state: State, inputs: Inputs) -> CheckedBatches:
         batches = {
-            int(number): jnp.resize(x, (-(-len(x) // local.rows), local.rows, *x.shape[1:]))
-            for number, x in joined(inputs.batch.examples).items()
+            number: jnp.resize(x, (-(-len(x) // local.rows), local.rows, *x.shape[1:]))
+            for number, x in _of_user(inputs.batch.examples).items()
         }
         return CheckedBatches(state.arrays, batches)
 
@@ -383,25 +407,31 @@ def _shapes_of_outputs(local: LocalStep) -> Hashable:
 _added = jax.jit(add_sums)
 
 
-def _maskable_program(local: LocalStep) -> Jaxpr | None:
-    """Returns the step with JAX's own gradient, unless it is too large to run without its plan."""
-    program = local.program_for(local.rows)
-    results = (result for equation in equations_of(program) for result in equation.outvars)
-    return program if sum(math.prod(shape(x)) for x in results) <= MOST_MASKED else None
+def _in_one_batch(clients: Sequence[_Present], ways: Ways, rows: int) -> Batch:
+    """Returns the padded examples of all `clients`, each with the route of its batch."""
+    total = sum(client.size for client in clients)
+    batch = {}
+    for name, room in zip(clients[0].examples, clients[0].fit.room, strict=True):
+        dtype = np.result_type(*{client.examples[name].dtype for client in clients})
+        batch[name] = np.zeros((total, *room), dtype)
+    routes = []
+    counts = []
+    start = 0
+    for client in clients:
+        for name, array in client.examples.items():
+            batch[name][start : start + client.size, *map(slice, array.shape[1:])] = array
+        start += client.size
+        last = client.size % rows
+        short = last if last in client.fit.routes else 0
+        for size, route in client.fit.routes.items():
+            routes.append(route)
+            counts.append(client.size - short if size == rows else short)
+    return batch | ways.entries(routes, counts)
 
 
-def _dependence_on_size(
-    program_of: Callable[[LocalStep], Jaxpr | None], local: LocalStep, size: int
-) -> list[Hashable] | None:
-    """Returns `dependence_on_size` for the step and its trace with `size` examples."""
-    try:
-        program = program_of(local)
-        if program is None:
-            return None
-        twin = local.program_for(size)
-    except Exception:  # the user's code may refuse a size in any way, which its copy then reports
-        return None
-    return dependence_on_size(program, twin, size / local.rows)
+def _of_user(examples: Batch) -> dict[int, jax.Array]:
+    """Returns the `examples` of a cohort as [examples, ...], by their numbers among the inputs."""
+    return {int(name): array for name, array in joined(examples).items() if name != WAY}
 
 
 def _outputs(

@@ -1,8 +1,7 @@
 """A user's step as the local training of a client, and as the server's model in a `Round`."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from typing import NamedTuple, NoReturn
 
 import jax
@@ -17,34 +16,22 @@ from research.algorithms.federated.engine.round import (
     FederatedState,
     Round,
 )
+from research.algorithms.federated.engine.step_shapes import Ways
 from research.algorithms.proven_update import ProvenUpdate, with_schedules_at
 from research.base import Tree
 from research.communication.collective import DEVICE
-from research.errors import UserError, in_one_line, place_of_error
+from research.errors import UserError
 from research.learner import Batch, StepMetrics, Sums, TrainState
 from research.losses import Totals
 from research.models.model import Extras
 from research.parallel.jaxprs.graph import variables
-from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.direction import check_direction
 from research.parallel.local_steps.local_step import LocalStep
-from research.parallel.local_steps.short_batches import dependence_on_size, on_first_rows
 from research.parallel.local_steps.statistics import Kind
 
 TINY_GRADIENT = 2.0**-20
 """The entries of a gradient that no optimizer clips."""
-
-
-@jax.tree_util.register_static
-@dataclass(frozen=True)
-class ShortBatches:
-    """The ways in which a program takes the clients' short last batches."""
-
-    are_masked: bool = False
-    """Whether it has the masked step, for all sizes without a copy."""
-    copies: frozenset[int] = frozenset()
-    """The sizes for which masks are not proven. Each has its own copy of the step."""
 
 
 class ModelOfStep(ProvenUpdate):
@@ -125,13 +112,13 @@ class _TrainingOfStep:
         visit: _Visit,
         arrays: list[Tree],
         shared: list[Tree],
-        short: ShortBatches,
+        ways: Ways,
     ):
         self._model = round_.single
         self._local = local = round_.single.local
         self._visit = visit
         self._shared = shared
-        self._short = short
+        self._ways = ways
         self._method = type(round_.algorithm).__name__
         self.is_split = takes_all_steps(local)
         self._arrays = local.state_with_keys(arrays, *visit)
@@ -161,57 +148,10 @@ class _TrainingOfStep:
             inputs = local.inputs_with(self._shared, examples, *self._visit, before.step)
             return local(self._in_round(arrays), inputs, on_gradients if change else None)
 
-        rows = jnp.sum(~batch["padding"])
-        examples = {number: batch[str(number)] for number in local.batch_axes}
-        after, outputs = self._on_first(rows, on_batch, examples)
-        sums = self._model.sums_of(outputs, rows)
+        # A split client runs all ways, for the reason in `Client.loop`.
+        after, outputs = self._ways.run(local, on_batch, batch, runs_all=self.is_split)
+        sums = self._model.sums_of(outputs, rows=jnp.sum(~batch["padding"]))
         return TrainState(before.step + 1, *(part.of(after) for part in parts)), sums
-
-    def _on_first(
-        self, rows: jax.Array, on_batch: Callable[..., Tree], examples: dict[int, jax.Array]
-    ) -> Tree:
-        """Returns `on_batch(local, ...)` for the first `rows` of some `examples`. A user's loss
-        has no mask of its own, so no padding may reach its results."""
-        local = self._local
-        sizes = [local.rows, *sorted(self._short.copies)]
-
-        def copy_for(size: int) -> Tree:
-            # A short batch is too rare to be compiled for several lengths.
-            padding = OUTERMOST.value.padding if size == local.rows else Padding.COMPUTED
-            with OUTERMOST(OUTERMOST.value._replace(padding=padding)):
-                return on_batch(local, {number: x[:size] for number, x in examples.items()})
-
-        def short_copy_for(size: int) -> Tree:
-            try:
-                return copy_for(size)
-            except (TypeError, ValueError) as error:
-                raise UserError(
-                    f"the step fails for a last batch of {size} examples ({in_one_line(error)}): "
-                    f"give each client a multiple of {local.rows} examples"
-                ).at(place_of_error(error)) from error
-
-        def masked() -> Tree:
-            trace = make_jaxpr(partial(on_batch, local.on_one_device()), return_shape=True)
-            program, shapes = trace(examples)
-            twin, _ = trace({number: jnp.concatenate([x, x]) for number, x in examples.items()})
-            if dependence_on_size(program, twin, growth=2) is None:
-                raise UserError(
-                    "the step has another program within a round, which cannot be masked: give "
-                    f"each client a multiple of {local.rows} examples"
-                )
-            results = on_first_rows(rows, local.rows, program, twin, *jax.tree.leaves(examples))
-            return jax.tree.unflatten(jax.tree.structure(shapes), results)
-
-        branches: list[Callable[[], Tree]] = [partial(copy_for, local.rows)]
-        branches += [partial(short_copy_for, size) for size in sizes[1:]]
-        branches += [masked] if self._short.are_masked else []
-        if len(branches) == 1:
-            return branches[0]()
-        # The masked step takes all other sizes.
-        index = jnp.argmax(jnp.append(jnp.array(sizes) == rows, self._short.are_masked))
-        if self.is_split:  # for the reason in `Client.loop`
-            return jax.tree.map(partial(jax.lax.select_n, index), *(each() for each in branches))
-        return jax.lax.switch(index, branches)
 
     def _in_round(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
         """As in a run, a schedule counts rounds."""
