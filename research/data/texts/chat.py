@@ -219,7 +219,8 @@ class ChatConfig:
                 units = Units.of_persons(self.person, of_sequences)
             couplings = []
             digest = hashlib.sha256(f"{digest} {units.digest}".encode()).hexdigest()
-        if units is None and self.batch > len(train):
+        is_stated = self.batch != ChatConfig.batch  # a run shrinks the default
+        if units is None and is_stated and self.batch > len(train):
             raise UserError(
                 f"--data.batch {self.batch} is more than the {len(train)} sequences of "
                 f"{self.length} tokens that the training conversations fill: use a smaller "

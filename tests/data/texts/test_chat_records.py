@@ -417,7 +417,12 @@ def test_a_base_model_learns_to_stop_with_lora(home):
         assert json.loads((exported / name).read_text())["eos_token_id"] == [END, TURN]
 
 
-# The context of a private run ---------------------------------------------------------------------
+# The batch and the context ------------------------------------------------------------------------
+
+
+def test_a_default_batch_shrinks_to_the_sequences_of_a_few_chats(home):
+    data = ChatConfig(write(home, numbered()[:6]), str(home / "model"), context=32, pack=False)
+    assert research.prepare(Experiment(TINY, data)).experiment.data.batch == 4  # of 5 sequences
 
 
 def test_a_run_that_cannot_choose_its_context_asks_for_it(home):
