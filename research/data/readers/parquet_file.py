@@ -72,6 +72,8 @@ def _plain(value: Any, kind: pa.DataType) -> Any:
     if isinstance(value, dict) and pa.types.is_struct(kind):
         present = [field for field in kind if value[field.name] is not None]
         return {field.name: _plain(value[field.name], field.type) for field in present}
+    if isinstance(value, dict) and pa.types.is_map(kind):
+        return {key: _plain(item, kind.item_type) for key, item in value.items()}
     if isinstance(value, list) and hasattr(kind, "value_type"):
         return [_plain(item, kind.value_type) for item in value]
     return value

@@ -19,6 +19,7 @@ from research.algorithms import DPSGD, FedAvg
 from research.data import Natural, SubwordTokenizer
 from research.data.corpus import documents
 from research.data.corpus.tokenize import tokenize_files
+from research.data.readers.parquet_file import stored_rows
 from research.data.texts import chat, chat_template
 from research.data.texts.chat_template import ChatTemplate, with_template
 from research.data.texts.conversations import to_conversation
@@ -154,6 +155,14 @@ def test_arrow_gives_the_tokens_of_the_plain_records(home):
     for name in ("nulls.parquet", "json.parquet"):
         inputs = replace(config, source=name).load().train.inputs
         np.testing.assert_array_equal(inputs, config.load().train.inputs)
+
+
+def test_arrow_leaves_no_nulls_in_a_map(tmp_path):
+    rows = [{"properties": {"a": {"type": "int"}, "b": {"enum": "x"}}}]
+    kind = pa.map_(pa.string(), pa.struct({"type": pa.string(), "enum": pa.string()}))
+    table = pa.Table.from_pylist(rows, pa.schema({"properties": kind}))
+    pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
+    assert [*stored_rows(tmp_path / "rows.parquet")] == rows
 
 
 def test_the_files_of_datasets_give_the_tokens_of_json_lines(home):
