@@ -268,13 +268,12 @@ class SubwordTokenizer:
     @cached_property
     def first_token(self) -> int | None:
         """The token with which `transformers` begins every text, if there is one."""
-        token = self.special("bos_token")
-        if token is None:
-            return None
         # An empty text would not tell the beginning from an end with the same token.
-        encoding = self._tokenizer.encode(self.special_text("bos_token"))
-        is_added = encoding.special_tokens_mask[0]
-        return token if is_added and encoding.ids[0] == token else None
+        text = min(self.added_tokens().values(), default=None)
+        if text is None:
+            return None
+        encoding = self._tokenizer.encode(text)
+        return encoding.ids[0] if encoding.special_tokens_mask[0] else None
 
     def special(self, name: str) -> int | None:
         """Returns a special token by its name in `settings`, or None if there is none."""

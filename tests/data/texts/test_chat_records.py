@@ -480,6 +480,13 @@ def test_a_token_that_only_ends_texts_begins_no_document():
     assert tokenizer.first_token is None
 
 
+@pytest.mark.parametrize("name", ["</s>", None], ids=["another one, as in XGLM", "none"])
+def test_the_first_token_need_not_be_named_bos(name):
+    tokenizer = tokenizer_with()
+    tokenizer.settings["bos_token"] = name
+    assert tokenizer.first_token == BEGIN
+
+
 def test_a_corpus_has_the_first_token_once_for_each_document(home, monkeypatch):
     monkeypatch.setattr(documents, "PART_BYTES", 4)
     (home / "a.txt").write_text("one\ntwo\nsix\n")
