@@ -293,11 +293,10 @@ class SubwordTokenizer:
 
     def add_ends(self, tokens: list[int]) -> None:
         """Lets these tokens end a text too, also in the files of an export."""
-        listed = self._listed_ends() or self.ends()
-        new = [token for token in dict.fromkeys(tokens) if token not in listed]
-        if not new:
+        listed = self._listed_ends()  # `transformers` stops only at these
+        if {*tokens} <= {*listed}:
             return
-        ends = {"eos_token_id": listed + new}
+        ends = {"eos_token_id": [*dict.fromkeys((listed or self.ends()) + tokens)]}
         ids = special_tokens(self)
         generation = self.settings.get(GENERATION) or ids
         self.settings = self.settings | {GENERATION: generation | ends, TOKEN_IDS: ids | ends}

@@ -321,6 +321,18 @@ def test_the_end_of_a_turn_is_a_target_and_a_stop(turn, ends, expected):
     assert tokenizer.decode(sorted({*tokenizer.ends()})) == "</s>" + ends
 
 
+def test_an_empty_answer_between_marks_is_its_end():
+    text = template(MARKED + "{% else %}{{ m.content }}{% endif %}<turn>")
+    assert learned([QUESTION, ANSWER | {"content": ""}], text)[0] == "<turn>"
+
+
+def test_an_export_stops_if_its_base_lists_no_end(tmp_path):
+    tokenizer = tokenizer_with(template("{{ m.content }}</s>"))
+    tokenizer.settings["generation_config"] = {"do_sample": True}
+    write_tokenizer(with_template(tokenizer, None, ""), tmp_path)
+    assert json.loads((tmp_path / "generation_config.json").read_text())["eos_token_id"] == [END]
+
+
 def test_a_template_that_shows_the_time_keeps_its_answers():
     text = template(start="{{ strftime_now('%f') }}")  # microseconds
     assert learned(2 * [QUESTION, ANSWER], text) == (2 * "Yes.<turn>", [])
