@@ -188,7 +188,9 @@ class ChatTemplate:
             spans = [marked[conversation.answers.index(number)] for number in counted]
         else:
             spans = [self._span(conversation, number, text) for number in counted]
-        if counted and not any(start < end for start, end in spans):
+        answers = [messages[number] for number in counted]
+        has_text = any(answer.get("content") or answer.get("tool_calls") for answer in answers)
+        if has_text and not any(start < end for start, end in spans):
             raise _no_answer(conversation)
         for kind in omissions(conversation, text, self._text_or_none) | unknown_keys(given):
             self.omitted.setdefault(kind, []).append(given.place)
@@ -297,13 +299,13 @@ class ChatTemplate:
             if not isinstance(arguments, str):
                 return arguments
             spelling = arguments.strip() or "{}"
-            if not spelling.startswith(("{", '"{')):
-                return arguments  # such as the code for an interpreter
             try:
                 value = parse_json(spelling)
                 # Some converters encode a text that was JSON already.
                 parsed.append(parse_json(value) if isinstance(value, str) else value)
             except ValueError as error:
+                if not spelling.startswith(("{", '"{')):
+                    return arguments  # such as the code for an interpreter
                 raise UserError(
                     f"{conversation.place} has `arguments` that are no JSON ({error}): correct them"
                 ) from None
@@ -314,9 +316,16 @@ class ChatTemplate:
 
         objects = self._in_known_form(with_arguments(conversation, as_object))
         text = self._text_or_none(objects, objects.messages)
-        if text is None or any(str(each) in text for each in parsed if each):  # Python's spelling
-            return self._in_known_form(with_arguments(conversation, as_text))
-        return objects
+        in_python = [str(each) for each in parsed if str(each) != json.dumps(each)]
+        if text is not None and not any(each in text for each in in_python):
+            return objects
+        texts = self._in_known_form(with_arguments(conversation, as_text))
+        if text is None:
+            return texts
+        # Python's spelling may also stand in a message, as in the error of a tool.
+        reference = self._text_or_none(texts, texts.messages) or text
+        writes_python = any(text.count(each) > reference.count(each) for each in in_python)
+        return texts if writes_python else objects
 
     def _in_known_form(self, conversation: Conversation) -> Conversation:
         """Returns the conversation with plain texts as contents, unless the template knows what to
@@ -385,7 +394,9 @@ class ChatTemplate:
                 "conversation, or give another template with --data.template"
             ) from error
         texts, spans = rendered
-        return texts[0], spans[0] if spans else []
+        # JSON text inside a record can have half of an emoji. Its reader replaces those outside.
+        text = re.sub("[\ud800-\udfff]", "\ufffd", texts[0])
+        return text, spans[0] if spans else []
 
 
 def _on_day(template: str, day: str | None) -> str:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from typing import Any, NamedTuple
 
+from research.base.formats import Json
 from research.data.files.file_contents import parse_json
 from research.data.texts.flags import TEXTS, is_learned
 from research.errors import UserError
@@ -61,11 +62,17 @@ class Conversation(NamedTuple):
 def with_arguments(conversation: Conversation, change: Callable[[object], object]) -> Conversation:
     """Returns a conversation in which `change` has replaced the arguments of each call."""
     messages = deepcopy(conversation.messages)
-    for call in (call for message in messages for call in message.get("tool_calls", ())):
-        function = call.get("function", call)
-        if isinstance(function, dict) and "arguments" in function:
+    for function in functions_in(messages):
+        if "arguments" in function:
             function["arguments"] = change(function["arguments"])
     return conversation._replace(messages=messages)
+
+
+def functions_in(messages: list[ChatMessage]) -> list[Json]:
+    """Returns the object with the name and the arguments of each call."""
+    calls = [call for message in messages for call in message.get("tool_calls", ())]
+    functions = [call.get("function", call) for call in calls]
+    return [function for function in functions if isinstance(function, dict)]
 
 
 def to_conversation(row: dict[str, Any], place: str) -> Conversation:
@@ -105,7 +112,6 @@ def to_conversation(row: dict[str, Any], place: str) -> Conversation:
             f"of its fields {', '.join(row):.200}"
         )
     messages = [*_history(take("history"), place), *(messages or ())]
-    messages = [_in_usual_form(message, place) for message in messages]
     messages = [_checked(message, place) for message in messages]
     if is_preference and [message["role"] for message in messages[-1:]] != ["assistant"]:
         raise UserError(
@@ -152,10 +158,9 @@ def _with_system(messages: list[ChatMessage], system: Any, place: str) -> list[C
     return [*_as_messages(system, "system", place), *messages]
 
 
-def _in_usual_form(message: Any, place: str) -> Any:
+def _in_usual_form(message: ChatMessage, place: str) -> ChatMessage:
     """Returns a message with the names of today's OpenAI form, for its calls and parts."""
-    if not isinstance(message, dict):
-        return message
+    # Exports of tables give every message all fields. Templates ask whether a field exists.
     message = {key: item for key, item in message.items() if item is not None or key == "content"}
     # Beside `tool_calls`, the older field stays, and counts as left out.
     call = None if message.get("tool_calls") else message.pop("function_call", None)
@@ -214,9 +219,11 @@ def _as_messages(value: Any, role: str, place: str) -> list[ChatMessage]:
 
 
 def _objects(value: Any, name: str, place: str) -> list[dict[str, Any]]:
-    """Returns a list of objects, which tables often store as JSON text."""
+    """Returns a list of objects. Tables often store it, or each object, as JSON text."""
     try:
         objects = parse_json(value) if isinstance(value, str) else value
+        if isinstance(objects, list):
+            objects = [parse_json(each) if isinstance(each, str) else each for each in objects]
     except ValueError:
         objects = None
     if not isinstance(objects, list) or not all(isinstance(each, dict) for each in objects):
@@ -227,6 +234,7 @@ def _objects(value: Any, name: str, place: str) -> list[dict[str, Any]]:
 def _checked(message: Any, place: str) -> ChatMessage:
     if not isinstance(message, dict):
         raise UserError(f"{place} has a message that is no object: give it `role` and `content`")
+    message = _in_usual_form(message, place)
     if "role" not in message and isinstance(speaker := message.get("from"), str):
         message = message | {"role": speaker}
         if not message.get("content"):
@@ -236,14 +244,12 @@ def _checked(message: Any, place: str) -> ChatMessage:
     if isinstance(speaker := message.get("role"), str) and speaker not in ROLES:
         role = SPEAKERS.get(speaker.lower(), speaker.lower())
         message = message | {"role": role if role in ROLES else speaker}
-    # Exports of tables give every message all fields. Templates ask whether a field exists.
-    message = {key: item for key, item in message.items() if item is not None or key == "content"}
     role, content = message.get("role"), message.get("content")
     if role not in ROLES:
         raise UserError(f"{place} has the role {role!r}: use {', '.join(ROLES)}")
     if "tool_calls" in message:
         message["tool_calls"] = _objects(message["tool_calls"], "tool_calls", place)
-        _check_learned(message["tool_calls"], place)
+        _check_learned([*message["tool_calls"], *functions_in([message])], place)
     for parts in (message[field] for field in TEXTS if isinstance(message.get(field), list)):
         if not all(isinstance(p, dict) and isinstance(p.get("text"), str) for p in parts):
             raise UserError(

@@ -49,7 +49,7 @@ def with_masks(
 
 
 def _learned_characters(message: dict[str, Any], field: str, place: str) -> np.ndarray | None:
-    value = message.get(field)
+    value = message.get(field) or ""
     is_answer = message["role"] == "assistant"
     if not is_learned(message, place) or not isinstance(value, str | list):
         return None
@@ -65,9 +65,10 @@ def _learned_characters(message: dict[str, Any], field: str, place: str) -> np.n
             if any(flags):  # if some ranges are chosen, the rest is not learned
                 learned[:] = False
             for each, flag in zip(ranges, flags, strict=True):
-                if not 0 <= each["begin_offset"] <= min(each["end_offset"], len(learned)):
+                first, last = each["begin_offset"], each["end_offset"]
+                if not value or not 0 <= first <= min(last, len(learned)):
                     raise IndexError
-                learned[each["begin_offset"] : each["end_offset"] + 1] = flag
+                learned[first : last + 1] = flag
         except AttributeError, LookupError, TypeError:
             raise UserError(
                 f"{place} has a wrong `train_detail`: list ranges inside the text, such as "

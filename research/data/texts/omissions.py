@@ -2,9 +2,10 @@
 
 import json
 from collections.abc import Callable, Iterator
+from copy import deepcopy
 from typing import NamedTuple
 
-from research.data.texts.conversations import ChatMessage, Conversation, texts_of, with_arguments
+from research.data.texts.conversations import ChatMessage, Conversation, functions_in, texts_of
 from research.data.texts.flags import FLAGS, TEXTS
 
 PROBE = "\ue000answer\ue001"
@@ -42,9 +43,12 @@ def omissions(conversation: Conversation, text: str, render: Render) -> set[Fiel
         without = conversation._replace(variables=conversation.variables | {name: None})
         if render(without, messages) == text:
             kinds.add(Field(name))
-    emptied = with_arguments(conversation, lambda arguments: type(arguments)()).messages
-    if emptied != messages and render(conversation, emptied) == text:
-        kinds.add(Field("arguments", "calls"))
+    for key in _keys_of_functions(messages):
+        without_key = deepcopy(messages)
+        for function in functions_in(without_key):
+            function.pop(key, None)
+        if render(conversation, without_key) == text:
+            kinds.add(Field(key, "calls"))
     compact = "".join(text.split())
     for number, message in enumerate(messages):
         for field in message:
@@ -61,6 +65,13 @@ def omissions(conversation: Conversation, text: str, render: Render) -> set[Fiel
                 if render(conversation, others) == text:
                     kinds.add(kind)
     return kinds
+
+
+def _keys_of_functions(messages: list[ChatMessage]) -> set[str]:
+    """Returns the keys that hold something to learn beside a tool's name, such as `arguments`."""
+    functions = functions_in(messages)
+    keys = {key for function in functions for key in function if function[key] not in EMPTY}
+    return keys - (KNOWN_KEYS["calls"] - {"arguments"})
 
 
 def _is_in(part: str, compact: str) -> bool:

@@ -83,6 +83,10 @@ def calls(*lists, **keys):
     return call({}) | {"tool_calls": [call(each)["tool_calls"][0] | keys for each in lists]}
 
 
+def span(first, last, train):
+    return {"begin_offset": first, "end_offset": last, "train": train}
+
+
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     """Makes a folder the current one. It has the tokenizer in `model`."""
@@ -121,6 +125,32 @@ def test_arguments_that_were_encoded_twice_are_learned_without_escapes():
     assert learned([QUESTION, call(json.dumps('{"to": 1}'))])[0] == 'lift{"to": 1}<turn>'
 
 
+@pytest.mark.parametrize("arguments", [[1, 2], None, "[n for n in range(2)]"])
+def test_json_text_that_is_no_object_is_the_plain_record(arguments):
+    text = arguments if isinstance(arguments, str) else json.dumps(arguments).replace(" ", "")
+    assert learned([QUESTION, call(text)])[0] == f"lift{json.dumps(arguments)}<turn>"
+
+
+def test_half_of_a_character_in_json_text_is_read_as_in_a_record():
+    assert learned([QUESTION, call('{"to": "\\ud83d"}')])[0] == 'lift{"to": "\ufffd"}<turn>'
+
+
+def test_a_result_may_repeat_the_arguments_as_python_spells_them():
+    result = {"role": "tool", "content": "no way for {'to': 1}"}
+    assert learned([QUESTION, call('{"to": 1}'), result])[0] == 'lift{"to": 1}<turn>'
+
+
+def test_a_completion_has_the_forms_of_any_message():
+    answer = {"role": "assistant", "function_call": {"name": "lift", "arguments": {}}}
+    pair = to_conversation({"prompt": [QUESTION], "completion": [answer]}, "line 1")
+    assert pair.messages[1]["tool_calls"] == call({})["tool_calls"]
+
+
+def test_each_tool_may_be_json_text():
+    row = {"messages": [QUESTION, ANSWER], "tools": ['{"name": "lift"}']}
+    assert to_conversation(row, "line 1").variables == {"tools": [{"name": "lift"}]}
+
+
 def test_json_text_does_not_become_the_spelling_of_python():
     text = template().replace("arguments | tojson", "arguments")
     assert learned([QUESTION, call('{"up": true}')], text)[0] == 'lift{"up": true}<turn>'
@@ -131,6 +161,8 @@ def test_json_text_does_not_become_the_spelling_of_python():
     [
         (call('{"to": '), "line 1 has `arguments` that are no JSON"),
         (calls({}, train=False), "line 1 excludes a call from the loss"),
+        (calls({}, function={"name": "f", "train": False}), "line 1 excludes a call"),
+        (call({}) | {"content": None, "train_detail": [span(0, 1, False)]}, "inside the text"),
         (ANSWER | {"train": "no"}, "line 1 has the `train` 'no': use 0 or 1"),
         (ANSWER | {"train_detail": [{"train": False}]}, "line 1 has a wrong `train_detail`"),
         (ANSWER | {"train_detail": [{"begin_offset": -2, "end_offset": 3}]}, "inside the text"),
@@ -187,10 +219,6 @@ def test_the_files_of_datasets_give_the_tokens_of_json_lines(home):
 # Flags --------------------------------------------------------------------------------------------
 
 
-def span(first, last, train):
-    return {"begin_offset": first, "end_offset": last, "train": train}
-
-
 NO, YES = {"type": "text", "text": " no", "train": False}, {"type": "text", "text": " yes"}
 
 
@@ -238,6 +266,7 @@ ONLY_TALK = (
         ([QUESTION, call({"to": 1})], "`arguments` of calls"),
         ([QUESTION, calls({}, {})], "`tool_calls` of assistant messages"),
         ([QUESTION, calls({}, note="x")], "`note` of calls"),
+        ([QUESTION, calls({}, function={"name": "f", "input": {"to": 1}})], "`input` of calls"),
         (
             [QUESTION, calls({}) | {"function_call": {"name": "f"}}],
             "`function_call` of assistant messages",
