@@ -99,6 +99,22 @@ def test_a_copy_of_the_embedding_is_a_tied_head(tmp_path):
         TransformerWeights(tmp_path).check_tied_head()
 
 
+def test_a_tensor_under_two_names_is_refused(tmp_path):
+    publish(tmp_path, LLAMA)
+    file = tmp_path / "model.safetensors"
+    save_file(load_file(file) | {"norm.weight": np.zeros(16, np.float32)}, file)
+    with pytest.raises(UserError, match="has both model.norm.weight and norm.weight"):
+        TransformerWeights(tmp_path)
+
+
+@pytest.mark.parametrize("config", [LLAMA, BERT], ids=["language model", "classifier"])
+def test_a_port_refuses_a_config_that_quantizes_its_weights(config, tmp_path):
+    config.save_pretrained(tmp_path)
+    edit(tmp_path / "config.json", quantization_config={"quant_method": "bitnet"})
+    with pytest.raises(UserError, match="has quantization_config"):
+        research.HuggingFace(tmp_path).config()
+
+
 @pytest.mark.exhaustive
 def test_a_bias_that_the_config_denies_is_refused(tmp_path, mistake):
     publish(tmp_path / "base", NEOX)

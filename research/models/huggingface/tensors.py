@@ -162,13 +162,19 @@ def index_in(folder: Path) -> Path | None:
 
 
 def check_folder(folder: Path) -> None:
-    """Raises UserError if `transformers` would read weights that `WeightFiles` omits."""
+    """Raises UserError if `transformers` would read other weights than `WeightFiles`."""
     if exists(folder / "adapter_config.json"):
         raise UserError(
             f"{folder} has an adapter, which a run does not load: save the model with peft's "
             "`merge_and_unload`, or use a copy without adapter_config.json for the weights alone"
         )
-    name = read_json(folder / "config.json").get("transformers_weights") or "model.safetensors"
+    description = read_json(folder / "config.json")
+    if description.get("quantization_config"):
+        raise UserError(
+            f"{folder / 'config.json'} has quantization_config, but a run does not quantize: use "
+            "a model with float32, float16 or bfloat16 weights, and without this entry"
+        )
+    name = description.get("transformers_weights") or "model.safetensors"
     if exists(file := folder / str(name)) and file not in _weight_files(folder):
         raise UserError(f"{folder} has two sets of weights, one in {name}: use a copy with one set")
 

@@ -164,14 +164,18 @@ class TransformerWeights:
     def _named_as_stored(self, tensors: list[Tensor]) -> list[Tensor]:
         """Returns the tensors with their names in the files. Raises UserError if they differ."""
         [prefix] = {tensor.name.split(".")[0] for tensor in tensors} - {"lm_head"}
-        stored = {
-            name if name.startswith(PREFIXES) else f"{prefix}.{name}": name
-            for name in self.files.tensors
-        }
         known = {tensor.name for tensor in tensors} | {"lm_head.weight"}  # also a tied head
-        for name, name_in_file in stored.items():
+        stored: dict[str, str] = {}
+        for in_file in self.files.tensors:
+            name = in_file if in_file.startswith(PREFIXES) else f"{prefix}.{in_file}"
             if name not in known and not name.endswith(NO_WEIGHTS):
-                raise unknown_tensor(name_in_file, self.files.folder)
+                raise unknown_tensor(in_file, self.files.folder)
+            if name in stored:
+                raise UserError(
+                    f"{self.files.folder} has both {stored[name]} and {in_file}, which are the "
+                    "same parameter: save the model again with save_pretrained of transformers"
+                )
+            stored[name] = in_file
         tensors = [replace(each, name=stored.get(each.name, each.name)) for each in tensors]
         for tensor in tensors:
             self.files.check(tensor.name, tensor.shape)

@@ -16,7 +16,6 @@ from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.classifiers import ImageClassifierConfig
 from research.models.huggingface.classifiers import read_preprocessing
-from research.models.huggingface.config_json import Settings
 from research.models.huggingface.tensors import read_json
 from research.models.specification import Specification
 from research.pytorch.entry import require_pytorch
@@ -94,14 +93,13 @@ class ConvertedImageConfig(ConvertedConfig, ImageClassifierConfig):
 def converted_config(folder: Path) -> ConvertedTextConfig | ConvertedImageConfig:
     """Returns the config of the model in `folder`. Raises UserError if it cannot be converted."""
     path = folder / "config.json"
-    description = Settings(read_json(path), path)
-    description.require("quantization_config", None)
+    description = read_json(path)
     family = str(description.get("model_type"))
     require_pytorch(f"this model of the family {family} has no port, so it")
     from research.pytorch.hub.architecture import TASKS
 
     # The data decide the classes, and those of ImageNet would fill the run's config.
-    kept = {k: v for k, v in description.values.items() if k not in ("id2label", "label2id")}
+    kept = {k: v for k, v in description.items() if k not in ("id2label", "label2id")}
     if family in TASKS["images"].families:
         return ConvertedImageConfig(settings=json.dumps(kept), **read_preprocessing(folder))
     if family in TASKS["tokens"].families or family in TASKS["texts"].families:
