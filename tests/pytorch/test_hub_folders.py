@@ -246,6 +246,20 @@ def test_a_model_without_a_pad_token_classifies_texts(tmp_path):
     assert_close(scores(export, batch_size=2), expected)
 
 
+def test_a_port_that_pads_with_another_token_is_told_a_fix(tmp_path, mistake):
+    publish(tmp_path / "base", changed(BERT, pad_token_id=3), transformers.AutoModel)
+    assert "`pad_token_id` 0" in refusal(mistake, tmp_path, table(tmp_path))
+
+
+def test_an_exported_classifier_cuts_as_its_run_and_names_no_kernel(tmp_path):
+    publish(tmp_path / "base", BERT, transformers.AutoModel)
+    edit(tmp_path / "base/config.json", attn_implementation="flash_attention_2")
+    edit(tmp_path / "base/tokenizer_config.json", truncation_side="left")
+    export = research.export(train(tmp_path, *table(tmp_path), "--run.steps", 0), tmp_path / "out")
+    assert "flash" not in (export / "config.json").read_text()
+    assert transformers.AutoTokenizer.from_pretrained(export).truncation_side == "right"
+
+
 def test_an_added_token_can_pad(tmp_path):
     publish(tmp_path, changed(LLAMA, vocab_size=24))
     config = research.HuggingFace(tmp_path).config(classifies=True)

@@ -16,6 +16,7 @@ from research.errors import UserError
 from research.models.classifiers import BertConfig, ImageClassifierConfig, ViTConfig
 from research.models.further_layers import further_layers
 from research.models.huggingface.classifiers import Classifier, read_classifier, read_preprocessing
+from research.models.huggingface.config_json import library_config
 from research.models.huggingface.tensors import (
     SHARD_BYTES,
     WeightFiles,
@@ -171,10 +172,10 @@ def export_classifier(
         }
         description |= classes | {"pretrained_cfg": pixels | classes}
     else:
-        for stale in ("torch_dtype", "num_labels", "_num_labels"):
-            description.pop(stale, None)
-        description |= {"architectures": [classifier.architecture], "dtype": "float32"}
-        description |= outputs.settings()
+        settings = library_config(description)  # without the names of code and of kernels
+        settings.update({"architectures": [classifier.architecture], "dtype": "float32"})
+        settings.update(outputs.settings())
+        description = json.loads(settings.to_json_string())
     write_files(folder / "model.safetensors", tensors, iter(tensors.values()), SHARD_BYTES, False)
     if isinstance(config, ImageClassifierConfig) and classifier.architecture:
         export_processor(config, source, folder)

@@ -274,13 +274,17 @@ class _TextClassifier(NamedTuple):
         if not isinstance(inputs, TextInputs):
             return model
         tokenizer = tokenizer_of(inputs)
+        padding = tokenizer.special("pad_token")
         if isinstance(model, ConvertedTextConfig):  # `check_tokenizer` compares all its tokens
-            model = replace(model, padding=tokenizer.special("pad_token"))
-        elif (
-            tokenizer.size > model.vocabulary_size
-            or tokenizer.special("pad_token") != model.padding
-        ):
+            model = replace(model, padding=padding)
+        elif tokenizer.size > model.vocabulary_size:
             raise UserError("--data.tokenizer is not that of the model: leave it out")
+        elif padding != model.padding:
+            raise UserError(
+                f"the tokenizer pads with token {padding}, but the model with {model.padding}: "
+                "leave out --data.tokenizer, or use a copy of the model with the `pad_token_id` "
+                f"{padding} in its config.json"
+            )
         is_pair = len(inputs.columns) == 2
         return replace(model, separator=tokenizer.special("sep_token") if is_pair else None)
 

@@ -159,7 +159,8 @@ def add_tokenizer_of_classifier(model: object, schema: Schema, source: Path, fol
     if read_json(folder / "config.json").get("type_vocab_size", 0) > 1:
         names.insert(1, "token_type_ids")
     side = "left" if getattr(model, "pads_left", False) else "right"
-    tokenizer.settings = tokenizer.settings | {"model_input_names": names, "padding_side": side}
+    settings = {"model_input_names": names, "padding_side": side, "truncation_side": "right"}
+    tokenizer.settings = tokenizer.settings | settings
     add_tokenizer(tokenizer, folder)
 
 
