@@ -38,10 +38,7 @@ EXPORTED_FILES = {
     "adapter.json": "settings",
     "adapter_config.json": "settings",
     "token*.json": "tokenizer",
-    "special_tokens_map.json": "tokenizer",
     "generation_config.json": "tokenizer",
-    "vocab.*": "tokenizer",
-    "merges.txt": "tokenizer",
 }
 """Patterns for the files of an export, and what they hold. The origins of its run cover these."""
 

@@ -22,6 +22,7 @@ from research.base.risks import accepting, refuse_unless_accepted
 from research.base.run_config import RunConfig
 from research.data.federated.one_site import Texts, site_schema, site_tokenizer
 from research.data.schema import TableInputs, TokenInputs, Values
+from research.data.tokenizers.auto_tokenizer import SETTINGS, VOCABULARIES
 from research.data.tokenizers.tokenizer import write_tokenizer
 from research.errors import UserError
 from research.experiment import Experiment
@@ -375,6 +376,7 @@ def _exporting(
     _check_guarantee(guarantee, experiment)
     writer = f"an export of {model}, from the run {run.known_identity() or run.path.resolve()}"
     patterns = [*EXPORTED_FILES, f"{GUARANTEE}.json", f"{ORIGINS}.json", "parent.json", RISKS]
+    patterns += [*VOCABULARIES, *SETTINGS]  # `transformers` would prefer a chat_template.jinja
     with contextlib.ExitStack() as stack:
         on_process_0(lambda: stack.enter_context(writing(destination, writer, patterns)))
         yield
