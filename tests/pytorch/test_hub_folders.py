@@ -13,6 +13,7 @@ from research.data.schema import ImageInputs
 from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.errors import UserError
 from research.models import Specification
+from research.models.huggingface import transformer_weights
 from research.models.huggingface.classifier_weights import Outputs
 from research.models.huggingface.classifiers import read_preprocessing
 from research.models.huggingface.transformer_weights import TransformerWeights
@@ -230,6 +231,24 @@ def test_added_tokens_get_the_rows_of_transformers(config, tmp_path):
 
     with pytest.raises(UserError, match="not written by an export of step 0 as an adapter"):
         research.export(run, export, only_adapter=True)
+    research.export(run, tmp_path / "adapter", only_adapter=True)  # it checks itself
+
+
+def test_an_export_refuses_a_stale_template_and_a_wrong_adapter(tmp_path, monkeypatch):
+    publish(tmp_path / "base", LLAMA)
+    run = train(tmp_path, *conversations(tmp_path / "chat.jsonl"), *LORA, "--run.steps", 0)
+    export = tmp_path / "export"
+    export.mkdir()
+    (export / "chat_template.jinja").write_text("`transformers` prefers this file")
+    with pytest.raises(UserError, match="chat_template.jinja exists"):
+        research.export(run, export)
+    (export / "chat_template.jinja").unlink()
+
+    matrices = np.ones((2, 16), np.float32), np.eye(16, 2, dtype=np.float32)
+    monkeypatch.setattr(transformer_weights, "_matrices", lambda *_: matrices)
+    with pytest.raises(UserError, match="differ by .*: leave --only-adapter out"):
+        research.export(run, export, only_adapter=True)
+    assert not [*export.iterdir()]
 
 
 # Classifiers --------------------------------------------------------------------------------------

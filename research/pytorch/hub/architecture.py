@@ -13,6 +13,7 @@ from transformers.models.auto import modeling_auto as auto
 
 from research.base import Tree
 from research.errors import UserError
+from research.models.huggingface.classifier_weights import Outputs
 from research.models.huggingface.config_json import invalid_config, library_config
 from research.models.huggingface.tensors import WeightFiles, check_unused
 from research.models.huggingface.transformer_weights import untied_head
@@ -157,6 +158,19 @@ class Architecture(NamedTuple):
         with suppress(NotCompared):
             from_torch(_for_training(module), **self.example())
 
+    def with_adapter(
+        self, base: Path, adapter: Path, outputs: Outputs | None
+    ) -> transformers.PreTrainedModel:
+        """Returns the model in the folder `base`, to which `peft` has added an exported adapter."""
+        import peft
+
+        module, _ = self._loaded(base)
+        if outputs is not None and self.classes is not None:
+            module.config.update(outputs.settings())
+        with quiet():
+            peft.PeftModel.from_pretrained(module, adapter, torch_device="cpu")  # in place
+        return module
+
     def _loaded(self, folder: Path) -> tuple[transformers.PreTrainedModel, dict[str, Tree]]:
         WeightFiles(folder)  # refuses a pickle, and explains a damaged file
         transformers.logging.disable_progress_bar()
@@ -184,16 +198,29 @@ class Architecture(NamedTuple):
 
 
 def predictions_of(
-    folder: Path, task: str, example: Tree, are_logits: bool, options: dict[str, object]
+    folder: Path,
+    task: str,
+    example: Tree,
+    are_logits: bool,
+    options: dict[str, object],
+    module: transformers.PreTrainedModel | None = None,
 ) -> np.ndarray:
     """Returns the scores that the pipeline of an export gives to an `example`, in the order of its
-    labels. For a language model, it returns the logits."""
+    labels. For a language model, it returns the logits. A `module` replaces the export's."""
     transformers.logging.disable_progress_bar()
     with quiet(), torch.no_grad():
         if task == "text-generation":
-            module = auto.AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=False)
+            if module is None:
+                module = auto.AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=False)
             return np.asarray(module(torch.tensor(example).long(), use_cache=False).logits)
-        pipeline = transformers.pipeline(task, str(folder), device="cpu", trust_remote_code=False)
+        pipeline = transformers.pipeline(
+            task,
+            str(folder) if module is None else module,
+            tokenizer=str(folder) if task == "text-classification" else None,
+            image_processor=str(folder) if task == "image-classification" else None,
+            device="cpu",
+            trust_remote_code=False,
+        )
         labels = pipeline.model.config.label2id
         options = options | {"top_k": len(labels)}
         if are_logits:

@@ -23,7 +23,13 @@ from research.models.wrapping.lora import LoRA
 from research.parallel.layer_stacks.rows import Layers
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.folder import write_atomically
-from research.runs.results.export_hugging_face import add_tokenizer, fits_hugging_face, outputs_of
+from research.runs.results.export_check import check_export
+from research.runs.results.export_hugging_face import (
+    add_preprocessing,
+    add_tokenizer,
+    fits_hugging_face,
+    outputs_of,
+)
 from research.runs.results.export_jax import Weights, arrays_by_name, as_layers, write_weights
 from research.runs.results.trained_model import TrainedModel
 
@@ -48,22 +54,19 @@ def export_adapter(
         [module] = modules
         matrices = nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen)))
         nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), matrices))
+        outputs = None
         if isinstance(model, TransformerConfig):
-            arguments = (
-                model,
-                trained._engine.single.specification,
-                module,
-                adapter,
-                base,
-                destination,
-            )
-            on_process_0(lambda: huggingface.export_adapter(*arguments))
+            arguments = (model, trained._engine.single.specification, module, adapter, base)
+            on_process_0(lambda: huggingface.export_adapter(*arguments, destination))
         else:
-            on_process_0(
-                lambda: module.save_adapter(destination, adapter, base, outputs_of(trained))
-            )
+            outputs = outputs_of(trained)
+            on_process_0(lambda: module.save_adapter(destination, adapter, base, outputs))
+            if module.architecture.task != "tokens":
+                source = huggingface.find_model(base, weights=False)
+                on_process_0(lambda: add_preprocessing(model, trained.schema, source, destination))
         if tokenizer is not None:
             on_process_0(lambda: add_tokenizer(tokenizer, destination))
+        check_export(trained, experiment, destination, outputs)
         return
     if needs_peft:
         raise UserError(

@@ -30,11 +30,12 @@ from research.models.huggingface.classifier_weights import (
     export_classifier,
     export_processor,
 )
+from research.models.huggingface.config_json import completed
 from research.models.huggingface.families import write_config
+from research.models.huggingface.tensors import read_json
 from research.models.wrapping.lora import merged, unmerged
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.results.export_check import check_export
 from research.runs.results.trained_model import TrainedModel
@@ -105,29 +106,33 @@ def export_for_hugging_face(
         if tokenizer is not None:
             on_process_0(lambda: add_tokenizer(tokenizer, destination))
     elif place is not None and _is_pretrained_classifier(experiment):
-        if isinstance(model, ImageClassifierConfig):
-            model = replace(model, crop=_crop_in_training(model, trained.schema))
         _export_classifier(trained, model, find_model(place, weights=False), destination)
     else:
         raise UserError(
             f"this run trained a {type(model).__name__}, but only transformers and pretrained "
             "models have a Hugging Face folder: use --format jax"
         )
-    if is_hugging_face(place):
-        check_export(trained, experiment, destination)
+    check_export(trained, experiment, destination)
 
 
 def _export_classifier(trained: TrainedModel, model: object, source: Path, folder: Path) -> None:
     outputs = outputs_of(trained)
     if isinstance(model, ConvertedConfig):
         cast("HubModel", trained.module).save(folder, outputs)
-        if isinstance(model, ImageClassifierConfig):
-            on_process_0(lambda: export_processor(model, source, folder))
     else:
+        if isinstance(model, ImageClassifierConfig):
+            model = _with_crop_of_training(model, trained.schema)
         parameters = merged(trained.module)
         on_process_0(lambda: export_classifier(model, parameters, outputs, source, folder))
+    on_process_0(lambda: add_preprocessing(model, trained.schema, source, folder))
+
+
+def add_preprocessing(model: object, schema: Schema, source: Path, folder: Path) -> None:
+    """Writes a classifier's tokenizer, or the image processor of a converted one."""
     if not isinstance(model, ImageClassifierConfig):
-        on_process_0(lambda: add_tokenizer_of_classifier(model, trained.schema, source, folder))
+        add_tokenizer_of_classifier(model, schema, source, folder)
+    elif isinstance(model, ConvertedConfig):
+        export_processor(_with_crop_of_training(model, schema), source, folder)
 
 
 def outputs_of(trained: TrainedModel) -> Outputs:
@@ -156,7 +161,7 @@ def add_tokenizer_of_classifier(model: object, schema: Schema, source: Path, fol
         return
     names = ["input_ids", "attention_mask"]
     # GPT-2 would add the embeddings of any token types.
-    if read_json(folder / "config.json").get("type_vocab_size", 0) > 1:
+    if completed(read_json(source / "config.json")).get("type_vocab_size", 0) > 1:
         names.insert(1, "token_type_ids")
     side = "left" if getattr(model, "pads_left", False) else "right"
     settings = {"model_input_names": names, "padding_side": side, "truncation_side": "right"}
@@ -164,12 +169,12 @@ def add_tokenizer_of_classifier(model: object, schema: Schema, source: Path, fol
     add_tokenizer(tokenizer, folder)
 
 
-def _crop_in_training(model: ImageClassifierConfig, schema: Schema) -> float | None:
-    """Returns the share of an image that the model has seen. Only files get its own `crop`."""
+def _with_crop_of_training(model: ImageClassifierConfig, schema: Schema) -> ImageClassifierConfig:
+    """Returns `model` with the share of an image that it has seen. Only files get its own crop."""
     inputs = schema.any_inputs
     if not isinstance(inputs, ImageInputs) or inputs.framing == "stretch":
-        return None
-    return model.crop if inputs.framing == "crop" else 1.0
+        return replace(model, crop=None)
+    return model if inputs.framing == "crop" else replace(model, crop=1.0)
 
 
 def add_tokenizer(tokenizer: Tokenizer, destination: Path) -> None:
