@@ -23,10 +23,10 @@ from research.data.dataset import SPLITS, Dataset, LabeledArrays
 from research.data.sampling.batches import shuffled
 from research.data.source import Example, Joined, as_bytes, map_arrays, read_rows, size_of
 from research.data.streams import MAX_EXAMPLES, Stream
-from research.data.texts.chat import IGNORED, PackedConversations
+from research.data.texts.chat import PackedConversations
 from research.data.texts.client_texts import ClientWindows
 from research.data.texts.passages import SHORTEST_PASSAGE, candidates, part_size, passage_hashes
-from research.data.texts.text import TokenWindows
+from research.data.texts.text import IGNORED, TokenWindows
 from research.data.user_examples import SAMPLED, ArrayExamples, leaves, seeding
 from research.errors import UserError
 

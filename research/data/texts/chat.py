@@ -51,7 +51,7 @@ from research.data.texts.chat_template import ChatTemplate, template_text, with_
 from research.data.texts.conversation_files import find_conversations, read_records
 from research.data.texts.conversations import to_conversation
 from research.data.texts.omissions import Field
-from research.data.texts.text import pretrained_tokenizer
+from research.data.texts.text import IGNORED, pretrained_tokenizer
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
 from research.hosts.group.processes import on_process_0
@@ -105,9 +105,6 @@ class Omission(Leak):
 
 Groups = list[list[Chat]]
 """The conversations of each client, or of each unit of privacy."""
-
-IGNORED = -1
-"""Target of tokens that are no part of an answer."""
 
 LINKS = ("id", "tool_call_id", "name")
 """Fields that link a message to a call or a speaker. Most templates need only the order."""

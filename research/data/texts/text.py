@@ -130,7 +130,7 @@ def _library_files(root: Path) -> Iterable[Path]:
 TextUnit = Literal["document", "paragraph", "line", "block"]
 
 IGNORED = -1
-"""Target of padding."""
+"""Target of padding, and of tokens that are no part of an answer."""
 LEARNED = ("character", "bpe")
 """Tokenizers that are learned from the text."""
 START = "\ufdd0"

@@ -13,7 +13,8 @@ from research import SGD, LabeledTextConfig, MeshConfig, TransformerConfig, load
 from research.algorithms import FedAvg
 from research.data import load_data
 from research.data.federated.partition import Natural
-from research.data.texts.chat import IGNORED, ChatConfig
+from research.data.texts.chat import ChatConfig
+from research.data.texts.text import IGNORED
 from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.errors import UserError
 from research.experiment import AdamW, Experiment, RunConfig
