@@ -13,6 +13,7 @@ from research.data.schema import ImageInputs
 from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.errors import UserError
 from research.models import Specification
+from research.models.huggingface import transformer_weights
 from research.models.huggingface.classifier_weights import Outputs
 from research.models.huggingface.classifiers import read_preprocessing
 from research.models.huggingface.transformer_weights import TransformerWeights
@@ -97,6 +98,22 @@ def test_a_copy_of_the_embedding_is_a_tied_head(tmp_path):
     save_file(tensors, file)
     with pytest.raises(UserError, match="a head of its own"):
         TransformerWeights(tmp_path).check_tied_head()
+
+
+def test_a_tensor_under_two_names_is_refused(tmp_path):
+    publish(tmp_path, LLAMA)
+    file = tmp_path / "model.safetensors"
+    save_file(load_file(file) | {"norm.weight": np.zeros(16, np.float32)}, file)
+    with pytest.raises(UserError, match="has both model.norm.weight and norm.weight"):
+        TransformerWeights(tmp_path)
+
+
+@pytest.mark.parametrize("config", [LLAMA, BERT], ids=["language model", "classifier"])
+def test_a_port_refuses_a_config_that_quantizes_its_weights(config, tmp_path):
+    config.save_pretrained(tmp_path)
+    edit(tmp_path / "config.json", quantization_config={"quant_method": "bitnet"})
+    with pytest.raises(UserError, match="has quantization_config"):
+        research.HuggingFace(tmp_path).config()
 
 
 @pytest.mark.exhaustive
@@ -214,6 +231,24 @@ def test_added_tokens_get_the_rows_of_transformers(config, tmp_path):
 
     with pytest.raises(UserError, match="not written by an export of step 0 as an adapter"):
         research.export(run, export, only_adapter=True)
+    research.export(run, tmp_path / "adapter", only_adapter=True)  # it checks itself
+
+
+def test_an_export_refuses_a_stale_template_and_a_wrong_adapter(tmp_path, monkeypatch):
+    publish(tmp_path / "base", LLAMA)
+    run = train(tmp_path, *conversations(tmp_path / "chat.jsonl"), *LORA, "--run.steps", 0)
+    export = tmp_path / "export"
+    export.mkdir()
+    (export / "chat_template.jinja").write_text("`transformers` prefers this file")
+    with pytest.raises(UserError, match="chat_template.jinja exists"):
+        research.export(run, export)
+    (export / "chat_template.jinja").unlink()
+
+    matrices = np.ones((2, 16), np.float32), np.eye(16, 2, dtype=np.float32)
+    monkeypatch.setattr(transformer_weights, "_matrices", lambda *_: matrices)
+    with pytest.raises(UserError, match="differ by .*: leave --only-adapter out"):
+        research.export(run, export, only_adapter=True)
+    assert not [*export.iterdir()]
 
 
 # Classifiers --------------------------------------------------------------------------------------
@@ -228,6 +263,20 @@ def test_a_model_without_a_pad_token_classifies_texts(tmp_path):
     export = research.export(run, tmp_path / "export")
     expected = research.load(run).predict({"text": TEXTS}).probabilities
     assert_close(scores(export, batch_size=2), expected)
+
+
+def test_a_port_that_pads_with_another_token_is_told_a_fix(tmp_path, mistake):
+    publish(tmp_path / "base", changed(BERT, pad_token_id=3), transformers.AutoModel)
+    assert "`pad_token_id` 0" in refusal(mistake, tmp_path, table(tmp_path))
+
+
+def test_an_exported_classifier_cuts_as_its_run_and_names_no_kernel(tmp_path):
+    publish(tmp_path / "base", BERT, transformers.AutoModel)
+    edit(tmp_path / "base/config.json", attn_implementation="flash_attention_2")
+    edit(tmp_path / "base/tokenizer_config.json", truncation_side="left")
+    export = research.export(train(tmp_path, *table(tmp_path), "--run.steps", 0), tmp_path / "out")
+    assert "flash" not in (export / "config.json").read_text()
+    assert transformers.AutoTokenizer.from_pretrained(export).truncation_side == "right"
 
 
 def test_an_added_token_can_pad(tmp_path):

@@ -268,13 +268,12 @@ class SubwordTokenizer:
     @cached_property
     def first_token(self) -> int | None:
         """The token with which `transformers` begins every text, if there is one."""
-        token = self.special("bos_token")
-        if token is None:
-            return None
         # An empty text would not tell the beginning from an end with the same token.
-        encoding = self._tokenizer.encode(self.special_text("bos_token"))
-        is_added = encoding.special_tokens_mask[0]
-        return token if is_added and encoding.ids[0] == token else None
+        text = min(self.added_tokens().values(), default=None)
+        if text is None:
+            return None
+        encoding = self._tokenizer.encode(text)
+        return encoding.ids[0] if encoding.special_tokens_mask[0] else None
 
     def special(self, name: str) -> int | None:
         """Returns a special token by its name in `settings`, or None if there is none."""
@@ -294,11 +293,10 @@ class SubwordTokenizer:
 
     def add_ends(self, tokens: list[int]) -> None:
         """Lets these tokens end a text too, also in the files of an export."""
-        listed = self._listed_ends() or self.ends()
-        new = [token for token in dict.fromkeys(tokens) if token not in listed]
-        if not new:
+        listed = self._listed_ends()  # `transformers` stops only at these
+        if {*tokens} <= {*listed}:
             return
-        ends = {"eos_token_id": listed + new}
+        ends = {"eos_token_id": [*dict.fromkeys((listed or self.ends()) + tokens)]}
         ids = special_tokens(self)
         generation = self.settings.get(GENERATION) or ids
         self.settings = self.settings | {GENERATION: generation | ends, TOKEN_IDS: ids | ends}

@@ -19,6 +19,7 @@ from research.algorithms import DPSGD, FedAvg
 from research.data import Natural, SubwordTokenizer
 from research.data.corpus import documents
 from research.data.corpus.tokenize import tokenize_files
+from research.data.readers.parquet_file import stored_rows
 from research.data.texts import chat, chat_template
 from research.data.texts.chat_template import ChatTemplate, with_template
 from research.data.texts.conversations import to_conversation
@@ -82,6 +83,10 @@ def calls(*lists, **keys):
     return call({}) | {"tool_calls": [call(each)["tool_calls"][0] | keys for each in lists]}
 
 
+def span(first, last, train):
+    return {"begin_offset": first, "end_offset": last, "train": train}
+
+
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     """Makes a folder the current one. It has the tokenizer in `model`."""
@@ -120,6 +125,32 @@ def test_arguments_that_were_encoded_twice_are_learned_without_escapes():
     assert learned([QUESTION, call(json.dumps('{"to": 1}'))])[0] == 'lift{"to": 1}<turn>'
 
 
+@pytest.mark.parametrize("arguments", [[1, 2], None, "[n for n in range(2)]"])
+def test_json_text_that_is_no_object_is_the_plain_record(arguments):
+    text = arguments if isinstance(arguments, str) else json.dumps(arguments).replace(" ", "")
+    assert learned([QUESTION, call(text)])[0] == f"lift{json.dumps(arguments)}<turn>"
+
+
+def test_half_of_a_character_in_json_text_is_read_as_in_a_record():
+    assert learned([QUESTION, call('{"to": "\\ud83d"}')])[0] == 'lift{"to": "\ufffd"}<turn>'
+
+
+def test_a_result_may_repeat_the_arguments_as_python_spells_them():
+    result = {"role": "tool", "content": "no way for {'to': 1}"}
+    assert learned([QUESTION, call('{"to": 1}'), result])[0] == 'lift{"to": 1}<turn>'
+
+
+def test_a_completion_has_the_forms_of_any_message():
+    answer = {"role": "assistant", "function_call": {"name": "lift", "arguments": {}}}
+    pair = to_conversation({"prompt": [QUESTION], "completion": [answer]}, "line 1")
+    assert pair.messages[1]["tool_calls"] == call({})["tool_calls"]
+
+
+def test_each_tool_may_be_json_text():
+    row = {"messages": [QUESTION, ANSWER], "tools": ['{"name": "lift"}']}
+    assert to_conversation(row, "line 1").variables == {"tools": [{"name": "lift"}]}
+
+
 def test_json_text_does_not_become_the_spelling_of_python():
     text = template().replace("arguments | tojson", "arguments")
     assert learned([QUESTION, call('{"up": true}')], text)[0] == 'lift{"up": true}<turn>'
@@ -130,6 +161,8 @@ def test_json_text_does_not_become_the_spelling_of_python():
     [
         (call('{"to": '), "line 1 has `arguments` that are no JSON"),
         (calls({}, train=False), "line 1 excludes a call from the loss"),
+        (calls({}, function={"name": "f", "train": False}), "line 1 excludes a call"),
+        (call({}) | {"content": None, "train_detail": [span(0, 1, False)]}, "inside the text"),
         (ANSWER | {"train": "no"}, "line 1 has the `train` 'no': use 0 or 1"),
         (ANSWER | {"train_detail": [{"train": False}]}, "line 1 has a wrong `train_detail`"),
         (ANSWER | {"train_detail": [{"begin_offset": -2, "end_offset": 3}]}, "inside the text"),
@@ -156,6 +189,14 @@ def test_arrow_gives_the_tokens_of_the_plain_records(home):
         np.testing.assert_array_equal(inputs, config.load().train.inputs)
 
 
+def test_arrow_leaves_no_nulls_in_a_map(tmp_path):
+    rows = [{"properties": {"a": {"type": "int"}, "b": {"enum": "x"}}}]
+    kind = pa.map_(pa.string(), pa.struct({"type": pa.string(), "enum": pa.string()}))
+    table = pa.Table.from_pylist(rows, pa.schema({"properties": kind}))
+    pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
+    assert [*stored_rows(tmp_path / "rows.parquet")] == rows
+
+
 def test_the_files_of_datasets_give_the_tokens_of_json_lines(home):
     datasets = pytest.importorskip("datasets")
     rows = [
@@ -176,10 +217,6 @@ def test_the_files_of_datasets_give_the_tokens_of_json_lines(home):
 
 
 # Flags --------------------------------------------------------------------------------------------
-
-
-def span(first, last, train):
-    return {"begin_offset": first, "end_offset": last, "train": train}
 
 
 NO, YES = {"type": "text", "text": " no", "train": False}, {"type": "text", "text": " yes"}
@@ -229,6 +266,7 @@ ONLY_TALK = (
         ([QUESTION, call({"to": 1})], "`arguments` of calls"),
         ([QUESTION, calls({}, {})], "`tool_calls` of assistant messages"),
         ([QUESTION, calls({}, note="x")], "`note` of calls"),
+        ([QUESTION, calls({}, function={"name": "f", "input": {"to": 1}})], "`input` of calls"),
         (
             [QUESTION, calls({}) | {"function_call": {"name": "f"}}],
             "`function_call` of assistant messages",
@@ -310,6 +348,18 @@ def test_the_end_of_a_turn_is_a_target_and_a_stop(turn, ends, expected):
     assert learned(2 * [QUESTION, ANSWER], text)[0] == expected
     tokenizer = with_template(tokenizer_with(), None, text)
     assert tokenizer.decode(sorted({*tokenizer.ends()})) == "</s>" + ends
+
+
+def test_an_empty_answer_between_marks_is_its_end():
+    text = template(MARKED + "{% else %}{{ m.content }}{% endif %}<turn>")
+    assert learned([QUESTION, ANSWER | {"content": ""}], text)[0] == "<turn>"
+
+
+def test_an_export_stops_if_its_base_lists_no_end(tmp_path):
+    tokenizer = tokenizer_with(template("{{ m.content }}</s>"))
+    tokenizer.settings["generation_config"] = {"do_sample": True}
+    write_tokenizer(with_template(tokenizer, None, ""), tmp_path)
+    assert json.loads((tmp_path / "generation_config.json").read_text())["eos_token_id"] == [END]
 
 
 def test_a_template_that_shows_the_time_keeps_its_answers():
@@ -417,7 +467,12 @@ def test_a_base_model_learns_to_stop_with_lora(home):
         assert json.loads((exported / name).read_text())["eos_token_id"] == [END, TURN]
 
 
-# The context of a private run ---------------------------------------------------------------------
+# The batch and the context ------------------------------------------------------------------------
+
+
+def test_a_default_batch_shrinks_to_the_sequences_of_a_few_chats(home):
+    data = ChatConfig(write(home, numbered()[:6]), str(home / "model"), context=32, pack=False)
+    assert research.prepare(Experiment(TINY, data)).experiment.data.batch == 4  # of 5 sequences
 
 
 def test_a_run_that_cannot_choose_its_context_asks_for_it(home):
@@ -464,6 +519,13 @@ def test_a_token_that_only_ends_texts_begins_no_document():
         "$A <s>", None, [("<s>", BEGIN)]
     )
     assert tokenizer.first_token is None
+
+
+@pytest.mark.parametrize("name", ["</s>", None], ids=["another one, as in XGLM", "none"])
+def test_the_first_token_need_not_be_named_bos(name):
+    tokenizer = tokenizer_with()
+    tokenizer.settings["bos_token"] = name
+    assert tokenizer.first_token == BEGIN
 
 
 def test_a_corpus_has_the_first_token_once_for_each_document(home, monkeypatch):
