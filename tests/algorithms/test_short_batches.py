@@ -136,6 +136,19 @@ def test_masks_are_exact_for_fewer_and_shorter_sequences(name):
     check_masks(OF_TOKENS[name], SEQUENCES, room=(4, 16, 8), twin_shape=(8, 12, 8))
 
 
+def test_masked_indices_are_not_promised_to_be_unique():
+    """A CPU adds them in order anyway, so only the program shows this."""
+
+    def spread(x):
+        return jnp.zeros(9).at[jnp.arange(len(x))].add(x, unique_indices=True)
+
+    program, twin = (make_jaxpr(spread)(np.ones(n, "f4")) for n in (4, 8))
+    sizes = SizeInputs(Outline(program), Outline(twin)).given(jnp.array([3]))
+    found = make_jaxpr(lambda x: masked(sizes, program, twin, x))(np.ones(4, "f4"))
+    assert "unique_indices=True" in str(program)
+    assert "unique_indices=True" not in str(found)
+
+
 @pytest.mark.parametrize(
     "loss",
     [

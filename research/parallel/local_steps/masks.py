@@ -260,7 +260,9 @@ def _by_table(call: _Call) -> Arrays:
             if factor.reduction is not None:
                 neutral = _neutral(factor.reduction, operands[position])
                 operands[position] = _filled(operands[position], sizes, [axis], neutral)
-    return bind(call.equation, operands)
+    # Masked indices repeat, and a GPU would lose an update that it takes for the only one.
+    promises = call.equation.params.keys() & {"unique_indices", "indices_are_sorted"}
+    return bind(call.equation, operands, call.equation.params | dict.fromkeys(promises, False))
 
 
 def _within_table(call: _Call, indices: jax.Array, axis: int, column: int) -> jax.Array:
@@ -367,12 +369,12 @@ def _reshape(call: _Call) -> Arrays:
 
 def _draw(call: _Call) -> Arrays:
     """Each key counts its entries along all axes, so a smaller draw has the first ones."""
-    of_keys, sizes = call.shapes
+    of_keys, sizes, *_ = call.shapes
     start = len(of_keys)
     end = max(_varying(sizes), default=0) + 1
-    [result] = _as_it_is(call)
     if end <= start:
-        return [result]
+        return _as_it_is(call)
+    [result] = _as_it_is(call)
     counted = result.reshape(*result.shape[:start], -1, *result.shape[end:])
     old = [*of_keys, reduce(operator.mul, sizes[start:end]), *sizes[end:]]
     return [_reshaped(counted, old, result.shape, sizes)]
