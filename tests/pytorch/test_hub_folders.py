@@ -276,7 +276,11 @@ def test_an_exported_classifier_cuts_as_its_run_and_names_no_kernel(tmp_path):
     edit(tmp_path / "base/tokenizer_config.json", truncation_side="left")
     export = research.export(train(tmp_path, *table(tmp_path), "--run.steps", 0), tmp_path / "out")
     assert "flash" not in (export / "config.json").read_text()
-    assert transformers.AutoTokenizer.from_pretrained(export).truncation_side == "right"
+    tokenizer = transformers.AutoTokenizer.from_pretrained(export)
+    assert tokenizer.truncation_side == "right"
+    # A new text can be longer than all texts of the training.
+    tokens = tokenizer(" ".join(200 * TEXTS), truncation=True).input_ids
+    assert len(tokens) == json.loads((export / "schema.json").read_text())["inputs"]["context"]
 
 
 def test_an_added_token_can_pad(tmp_path):

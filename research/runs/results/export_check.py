@@ -62,7 +62,7 @@ def check_export(
 
     def difference(**options: object) -> float:
         if task == "text-classification":
-            options |= {"truncation": True, "max_length": inputs.shape[1]}
+            options |= {"truncation": True}
         module = None
         if is_adapter:
             base = _architecture(trained, experiment.model, weights)

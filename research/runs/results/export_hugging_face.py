@@ -155,6 +155,8 @@ def add_tokenizer_of_classifier(model: object, schema: Schema, source: Path, fol
     """Writes a tokenizer with which a pipeline makes the run's inputs, also in a batch."""
     if isinstance(schema.any_inputs, TextInputs):
         tokenizer = copy(tokenizer_of(schema.any_inputs))
+        # With `truncation=True`, a pipeline then cuts a text where `predict` does.
+        tokenizer.settings = tokenizer.settings | {"model_max_length": schema.any_inputs.context}
     elif any(exists(source / name) for name in VOCABULARIES):  # the data were arrays of tokens
         tokenizer = SubwordTokenizer.of_folder(source)
     else:
