@@ -19,7 +19,16 @@ class DigestMark:
     """The end of a digest. It is empty until a conversation has other tokens or targets."""
 
     def __init__(self) -> None:
-        self.content = b""
+        self.is_adjusted = False
+        self.has_other_ends = False
+        """Whether an emptied turn has lost its end, or an answer that quotes one has got it."""
+
+    @property
+    def content(self) -> bytes:
+        """The bytes to add to the digest."""
+        if self.has_other_ends:
+            return b"other ends"
+        return b"adjusted" if self.is_adjusted else b""
 
     def note(
         self, given: list[Json], rendered: list[Json], has_masks: bool, has_new_end: bool
@@ -27,7 +36,7 @@ class DigestMark:
         """Takes the messages of a conversation as they were read, and as the template got them."""
         has_other_arguments = _calls_in(given) != _calls_in(rendered)
         if has_masks or has_new_end or has_other_arguments or any(map(_is_read_anew, given)):
-            self.content = b"adjusted"
+            self.is_adjusted = True
 
 
 def _calls_in(messages: list[Json]) -> list[object]:

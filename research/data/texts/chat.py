@@ -349,7 +349,7 @@ class ChatConfig:
         if not answered:
             raise UserError(
                 f"no conversation has an answer in {self._place(split)}: add messages with the "
-                "role assistant, whose `weight` is not 0"
+                "role assistant, whose `weight` is not 0, or a --data.template that writes them"
             )
         longest = max(chat.last_answer for chat in answered)
         kept = [chat for chat in answered if chat.has_answer_within(self.length)]
@@ -419,13 +419,13 @@ def _notes_on(template: ChatTemplate, conversations: int) -> list[str]:
     """Returns what the model cannot learn with this template."""
 
     def cause(kinds: list[Field]) -> str:
-        counts = " and ".join(
-            f"{kind} in {len(template.omitted[kind]):,}" for kind in sorted(kinds)
-        )
-        return (
-            f"the chat template leaves out {counts} of {conversations:,} conversations, as in "
-            f"{template.omitted[min(kinds)][0]}"
-        )
+        by_places: dict[str, list[str]] = {}
+        for kind in sorted(kinds):
+            places = template.omitted[kind]
+            where = f"in {len(places):,} of {conversations:,} conversations, as in {places[0]}"
+            by_places.setdefault(where, []).append(str(kind))
+        clauses = [f"{' and '.join(names)} {where}" for where, names in by_places.items()]
+        return "the chat template leaves out " + "; it leaves out ".join(clauses)
 
     notes: list[str] = []
     if texts := [kind for kind in template.omitted if kind.name not in LINKS]:

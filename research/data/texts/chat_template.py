@@ -3,7 +3,7 @@
 `transformers` runs the template, and the whole text is tokenized at once. So the tokens are those
 of `apply_chat_template`. An answer is what the template marks with `{% generation %}`. Without
 marks, it is the text that a message of the assistant adds after the generation prompt. The token
-that ends the turn always belongs to the answer.
+that ends the turn always belongs to the answer, unless the template has dropped all of that.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from research.data.files.download import local_data
 from research.data.files.file_contents import parse_json
 from research.data.texts.conversations import ChatMessage, Conversation, texts_of, with_arguments
 from research.data.texts.flags import TEXTS, with_masks
-from research.data.texts.omissions import PROBE, Field, omissions, unknown_keys
+from research.data.texts.omissions import PROBE, Field, is_emptied, omissions, unknown_keys
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
 from research.migrations.chats import DigestMark
@@ -180,20 +180,16 @@ class ChatTemplate:
                 f"{conversation.place} has {size:,} bytes of text, and the limit for a "
                 f"conversation is {max_bytes:,}: shorten or remove it, or raise --data.max-bytes"
             )
-        counted = [number for number in conversation.answers if conversation.counts(number)]
-        has_marks = MARKS.search(self._source(conversation)) is not None
-        if has_marks and counted == conversation.answers:
-            spans = marked
-        elif has_marks and len(marked) == len(conversation.answers):
-            spans = [marked[conversation.answers.index(number)] for number in counted]
-        else:
-            spans = [self._span(conversation, number, text) for number in counted]
-        answers = [messages[number] for number in counted]
-        has_text = any(answer.get("content") or answer.get("tool_calls") for answer in answers)
-        if has_text and not any(start < end for start, end in spans):
-            raise _no_answer(conversation)
-        for kind in omissions(conversation, text, self._text_or_none) | unknown_keys(given):
+        render = self._text_or_none
+        omitted = omissions(conversation, text, render)
+        for kind in omitted | unknown_keys(given):
             self.omitted.setdefault(kind, []).append(given.place)
+        counted = [number for number in conversation.answers if conversation.counts(number)]
+        spans = self._spans(conversation, counted, text, marked)
+        emptied = [n for n in counted if omitted and is_emptied(conversation, n, text, render)]
+        if emptied:  # the end of such a turn would teach the model to answer with nothing
+            counted = [number for number in counted if number not in emptied]
+            spans = self._spans(conversation, counted, text, marked)
         is_answer, is_excluded = np.zeros((2, len(text) + 1), bool)  # by character
         for start, end in spans:
             is_answer[start:end] = True
@@ -208,22 +204,58 @@ class ChatTemplate:
         is_target = (is_answer[first] | is_answer[last]) & (excluded[first] == excluded[last + 1])
         ranges = [(np.searchsorted(last, a), np.searchsorted(first, b)) for a, b in spans]
         final = messages[-1] if len(messages) - 1 in counted else None
-        tokens, with_ends = self._with_ends(tokens, is_target.copy(), ranges, final)
+        stops = self.tokenizer.ends() + self.end_tokens
+        is_end = np.isin(tokens, stops)
+        quoted = self._quoted(conversation, stops, text)
+        is_quoted = is_end & (quoted[first] | quoted[last])  # a token may take in white space
+        has_quoted_end = bool((is_quoted & is_target).any())
+        ends = np.flatnonzero(is_end & ~is_quoted)
+        tokens, with_ends = self._with_ends(tokens, is_target.copy(), ends, ranges, final)
         has_new_end = not np.array_equal(with_ends, is_target)
         self.digest_mark.note(given.messages, conversation.messages, bool(masks), has_new_end)
+        self.digest_mark.has_other_ends |= bool(emptied) or (has_quoted_end and has_new_end)
         return tokens, with_ends
+
+    def _spans(
+        self, conversation: Conversation, counted: list[int], text: str, marked: list[Span]
+    ) -> list[Span]:
+        """Returns the characters of the `counted` answers. Raises UserError if none shows."""
+        has_marks = MARKS.search(self._source(conversation)) is not None
+        if has_marks and counted == conversation.answers:
+            spans = marked
+        elif has_marks and len(marked) == len(conversation.answers):
+            spans = [marked[conversation.answers.index(number)] for number in counted]
+        else:
+            spans = [self._span(conversation, number, text) for number in counted]
+        answers = [conversation.messages[number] for number in counted]
+        has_text = any(answer.get("content") or answer.get("tool_calls") for answer in answers)
+        if has_text and not any(start < end for start, end in spans):
+            raise _no_answer(conversation)
+        return spans
+
+    def _quoted(self, conversation: Conversation, tokens: list[int], text: str) -> np.ndarray:
+        """Returns which characters of the `text` spell one of the `tokens` inside a message.
+        They are those that change when the messages have underscores in place of these tokens."""
+        original = json.dumps(conversation.messages, ensure_ascii=False)
+        masked = original
+        for token in tokens:
+            spelling = self.tokenizer.decode([token])
+            masked = masked.replace(spelling, "_" * len(spelling))
+        other = None if masked == original else self._text_or_none(conversation, json.loads(masked))
+        if other is None or len(other) != len(text):  # a template may remove such tokens itself
+            return np.zeros(len(text), bool)
+        return np.array([*text]) != np.array([*other])
 
     def _with_ends(
         self,
         tokens: np.ndarray,
         is_target: np.ndarray,
+        places: np.ndarray,
         answers: list[tuple[np.intp, np.intp]],
         final: ChatMessage | None,
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Returns tokens and targets in which each of the `answers` reaches the end of its turn.
-        If the template does not end the `final` answer, that token is added."""
-        ends = self.tokenizer.ends() + self.end_tokens
-        places = np.flatnonzero(np.isin(tokens, ends))
+        """Returns tokens and targets in which each of the `answers` reaches the end of its turn,
+        at one of the `places`. A `final` answer that the template does not end gets that token."""
         has_end = True
         for start, end in answers:
             # The marks of a template may end before its token does, and GLM's opens the next turn.

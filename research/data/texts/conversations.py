@@ -24,6 +24,8 @@ SPEAKERS = {
     **dict.fromkeys(("observation", "function", "function_response"), "tool"),
 }
 """Roles by their other names."""
+CALLERS = ("function_call", "tool_call")
+"""Speakers whose text is a call of the assistant."""
 LISTS = ("messages", "conversations", "conversation")
 PAIRS = (
     *itertools.product(
@@ -164,7 +166,7 @@ def _in_usual_form(message: ChatMessage, place: str) -> ChatMessage:
     message = {key: item for key, item in message.items() if item is not None or key == "content"}
     # Beside `tool_calls`, the older field stays, and counts as left out.
     call = None if message.get("tool_calls") else message.pop("function_call", None)
-    if message.get("role", message.get("from")) in ("function_call", "tool_call"):
+    if message.get("role", message.get("from")) in CALLERS:
         call = message.pop("value", None) or message.get("content")
         message |= {"role": "assistant", "content": None}
     if call is not None:
@@ -231,6 +233,14 @@ def _objects(value: Any, name: str, place: str) -> list[dict[str, Any]]:
     return objects
 
 
+def role_of(speaker: object) -> object:
+    """Returns the role that a `speaker` names, such as "user" for "Human", or else the speaker."""
+    if speaker in CALLERS:
+        return "assistant"
+    name = str(speaker).lower()
+    return name if name in ROLES else SPEAKERS.get(name, speaker)
+
+
 def _checked(message: Any, place: str) -> ChatMessage:
     if not isinstance(message, dict):
         raise UserError(f"{place} has a message that is no object: give it `role` and `content`")
@@ -241,10 +251,9 @@ def _checked(message: Any, place: str) -> ChatMessage:
             message["content"] = message.pop("value", message.get("content", message.get("text")))
     elif "content" not in message and "value" in message:
         message = message | {"content": message["value"]}
-    if isinstance(speaker := message.get("role"), str) and speaker not in ROLES:
-        role = SPEAKERS.get(speaker.lower(), speaker.lower())
-        message = message | {"role": role if role in ROLES else speaker}
-    role, content = message.get("role"), message.get("content")
+    role = role_of(message.get("role"))
+    message = message | {"role": role}
+    content = message.get("content")
     if role not in ROLES:
         raise UserError(f"{place} has the role {role!r}: use {', '.join(ROLES)}")
     if "tool_calls" in message:

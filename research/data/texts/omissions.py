@@ -5,7 +5,14 @@ from collections.abc import Callable, Iterator
 from copy import deepcopy
 from typing import NamedTuple
 
-from research.data.texts.conversations import ChatMessage, Conversation, functions_in, texts_of
+from research.base.formats import Json
+from research.data.texts.conversations import (
+    ChatMessage,
+    Conversation,
+    functions_in,
+    role_of,
+    texts_of,
+)
 from research.data.texts.flags import FLAGS, TEXTS
 
 PROBE = "\ue000answer\ue001"
@@ -43,12 +50,6 @@ def omissions(conversation: Conversation, text: str, render: Render) -> set[Fiel
         without = conversation._replace(variables=conversation.variables | {name: None})
         if render(without, messages) == text:
             kinds.add(Field(name))
-    for key in _keys_of_functions(messages):
-        without_key = deepcopy(messages)
-        for function in functions_in(without_key):
-            function.pop(key, None)
-        if render(conversation, without_key) == text:
-            kinds.add(Field(key, "calls"))
     compact = "".join(text.split())
     for number, message in enumerate(messages):
         for field in message:
@@ -64,14 +65,45 @@ def omissions(conversation: Conversation, text: str, render: Render) -> set[Fiel
                 others = [*messages[:number], changed, *messages[number + 1 :]]
                 if render(conversation, others) == text:
                     kinds.add(kind)
+    if Field("tool_calls", "assistant messages") not in kinds:  # a lost call implies its parts
+        for key, others in _without_parts_of_calls(messages):
+            if render(conversation, others) == text:
+                kinds.add(Field(key, "calls"))
     return kinds
 
 
-def _keys_of_functions(messages: list[ChatMessage]) -> set[str]:
-    """Returns the keys that hold something to learn beside a tool's name, such as `arguments`."""
-    functions = functions_in(messages)
-    keys = {key for function in functions for key in function if function[key] not in EMPTY}
-    return keys - (KNOWN_KEYS["calls"] - {"arguments"})
+def _without_parts_of_calls(messages: list[ChatMessage]) -> Iterator[tuple[str, list[ChatMessage]]]:
+    """Yields each key of a call that holds something to learn, and the messages without it.
+    Arguments are removed one at a time, since a template may write only those that it knows."""
+    for number, function in enumerate(functions_in(messages)):
+        for key in _filled_keys(function) - (KNOWN_KEYS["calls"] - {"arguments"}):
+            has_arguments = key == "arguments" and isinstance(function[key], dict)
+            for name in _filled_keys(function[key]) if has_arguments else [key]:
+                others = deepcopy(messages)
+                changed = functions_in(others)[number]
+                owner = changed[key] if has_arguments else changed
+                del owner[name]
+                yield key, others
+
+
+def _filled_keys(item: Json) -> set[str]:
+    return {key for key in item if item[key] not in EMPTY}
+
+
+def is_emptied(conversation: Conversation, number: int, text: str, render: Render) -> bool:
+    """Returns whether an answer says something, but the `text` has an empty turn in its place."""
+    messages = list(conversation.messages)
+    answer = messages[number]
+    texts = [part for field in TEXTS for part in texts_of(answer, field)]
+    if not answer.get("tool_calls") and not "".join(texts).strip():
+        return False
+    others = {key: item for key, item in answer.items() if key not in (*TEXTS, "tool_calls")}
+    # A template that reads only lists of parts may raise for an empty text, and drop any other.
+    for content in ("", PROBE):
+        messages[number] = others | {"content": content}
+        if render(conversation, messages) == text:
+            return True
+    return False
 
 
 def _is_in(part: str, compact: str) -> bool:
@@ -102,16 +134,23 @@ def _changes(message: ChatMessage, field: str, is_whole: bool) -> Iterator[ChatM
 
 
 def unknown_keys(conversation: Conversation) -> set[Field]:
-    """Returns the keys that nothing reads in the parts, calls and ranges of the messages."""
+    """Returns the keys that nothing reads in the messages, and in their parts, calls and ranges."""
     owners = dict.fromkeys(TEXTS, "parts") | {"tool_calls": "calls", "train_detail": "ranges"}
     kinds = set()
     for message in conversation.messages:
+        if message.get("from") and role_of(message["from"]) != message["role"]:
+            kinds.add(Field("from", "messages with another `role`"))
+        for call in message.get("tool_calls", ()):
+            function = call.get("function", call)
+            for key in _filled_keys(call) & {"name", "arguments"}:
+                if not isinstance(function, dict) or function.get(key) != call[key]:
+                    kinds.add(Field(key, "calls outside their `function`"))
         for field, owner in owners.items():
             items = message.get(field)
             if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
                 continue
             for item in items:
-                keys = {key for key in item if item[key] not in EMPTY} - KNOWN_KEYS[owner]
+                keys = _filled_keys(item) - KNOWN_KEYS[owner]
                 # A part of the type `thinking` would be learned as an answer.
                 if field == "content" and not str(item.get("type") or "text").endswith("text"):
                     keys.add("type")

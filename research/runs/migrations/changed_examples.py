@@ -100,7 +100,7 @@ def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[
         return [
             "flags, nulls and dates are read anew, as are thoughts in parts, the arguments of "
             "calls and a message with two texts or two kinds of calls",
-            "each answer has an end",
+            "each answer has an end, unless the template has emptied its turn",
         ]
     if getattr(config, "source", None) in ("python_stdlib", CLEAN_STDLIB):
         then = folder.read("environment").get("versions", {}).get("python")

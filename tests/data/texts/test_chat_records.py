@@ -301,6 +301,41 @@ def test_a_template_that_keeps_only_the_last_part_is_found(turn, omitted):
     assert learned(messages, template(turn + "<turn>"))[1] == omitted
 
 
+@pytest.mark.parametrize("answers", [[{"to": 1, "by": 2}], [{"to": 1}, {"by": 2}]])
+def test_a_template_that_drops_some_arguments_is_found(answers):
+    text = template().replace("arguments | tojson", "arguments.to")
+    assert learned([QUESTION, calls(*answers)], text)[1] == ["the `arguments` of calls"]
+
+
+@pytest.mark.parametrize(
+    ("answer", "omitted"),
+    [
+        (calls({}, arguments={"to": 1}), ["the `arguments` of calls outside their `function`"]),
+        (calls({"to": 1}, arguments={"to": 1}), []),
+        (ANSWER | {"from": "human"}, ["the `from` of messages with another `role`"]),
+        (ANSWER | {"from": "GPT"}, []),
+        ({"from": "function_call", "value": '{"name": "lift", "arguments": {}}'}, []),
+    ],
+)
+def test_a_second_spelling_is_left_out_unless_it_agrees(answer, omitted):
+    assert learned([QUESTION, answer])[1] == omitted
+
+
+ONLY_CONTENT = template("{{ m.content }}<turn>", start="")
+
+
+def test_a_refusal_counts_once_what_the_same_conversations_lose(home):
+    row = {"messages": [QUESTION, call({"to": 1}), QUESTION, ANSWER], "tools": [{"name": "lift"}]}
+    rows = [*numbered(), row, *numbered(ANSWER | {"thinking": "Hm."})[:2]]
+    [note] = chats(home, rows, context=32, template_text=ONLY_CONTENT).load().notes
+    assert note.replace(f"{home}/", "") == (
+        "the chat template leaves out the `thinking` of assistant messages in 2 of 43 "
+        "conversations, as in line 42 of rows.jsonl; it leaves out the `tool_calls` of assistant "
+        "messages and the `tools` in 1 of 43 conversations, as in line 41 of rows.jsonl: remove "
+        "them, or give another --data.template"
+    )
+
+
 def test_a_run_refuses_omitted_text_until_it_is_accepted(home):
     def start(answer, accept=(), **options):
         run = RunConfig(steps=0, accept=accept, tensorboard=False, public_tokenizer=True)
@@ -353,6 +388,43 @@ def test_the_end_of_a_turn_is_a_target_and_a_stop(turn, ends, expected):
 def test_an_empty_answer_between_marks_is_its_end():
     text = template(MARKED + "{% else %}{{ m.content }}{% endif %}<turn>")
     assert learned([QUESTION, ANSWER | {"content": ""}], text)[0] == "<turn>"
+
+
+ENDS_AFTER_MARKS = template(MARKED + "{% else %}{{ m.content }}{% endif %}<turn>")
+
+
+@pytest.mark.parametrize("text", [ONLY_CONTENT, ENDS_AFTER_MARKS], ids=["plain", "marks"])
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (call({"to": 1}) | {"content": None}, ""),
+        (ANSWER | {"content": "", "thinking": "Hm."}, ""),
+        (call({"to": 1}) | {"content": "Wait."}, "Wait.<turn>"),
+        (ANSWER | {"content": "", "name": "Ada"}, "<turn>"),
+    ],
+)
+def test_a_turn_that_the_template_has_emptied_has_no_target(text, answer, expected):
+    messages = [QUESTION, answer, QUESTION, ANSWER, QUESTION, answer]
+    assert learned(messages, text)[0] == f"{expected}Yes.<turn>{expected}"
+
+
+def test_a_template_that_reads_only_parts_has_emptied_a_plain_text():
+    text = template("{{ m.content[0].text }}<turn>")  # as Idefics, it raises for an empty text
+    assert learned([QUESTION, ANSWER], text)[0] == ""
+
+
+@pytest.mark.parametrize("content", ["Write </s> there.", "Write <turn>", "<user>"])
+@pytest.mark.parametrize(
+    ("text", "end"),
+    [
+        (ONLY_CONTENT, "<turn>"),
+        (ENDS_AFTER_MARKS, "<turn>"),
+        (template("{{ m.content }}"), "<user>"),
+    ],
+    ids=["plain", "marks", "as GLM"],
+)
+def test_an_end_token_inside_an_answer_does_not_end_its_turn(text, end, content):
+    assert learned(2 * [QUESTION, ANSWER | {"content": content}], text)[0] == 2 * (content + end)
 
 
 def test_an_export_stops_if_its_base_lists_no_end(tmp_path):
@@ -580,6 +652,23 @@ def test_the_digest_of_a_table_changes_if_a_date_is_learned(home, column, is_rea
     data = ChatConfig(str(home / "rows.parquet"), str(home / "model"), batch=1).load()
     earlier = "".join(json.dumps(row, default=repr) for row in rows)
     assert data.has_digest(hashlib.sha256(earlier.encode()).hexdigest()) != is_read_anew
+
+
+@pytest.mark.parametrize(
+    ("answer", "text", "has_changed"),
+    [
+        (call({"to": 1}), ONLY_CONTENT, True),
+        (ANSWER | {"content": "a</s>b"}, ENDS_AFTER_MARKS, True),
+        (ANSWER | {"content": "a</s>b"}, ONLY_CONTENT, False),
+    ],
+    ids=["emptied", "end was lost", "end was learned"],
+)
+def test_the_digest_changes_with_the_ends_that_are_targets(home, answer, text, has_changed):
+    rows = [{"messages": [QUESTION, answer]}, *numbered()]
+    data = chats(home, rows, context=32, template_text=text).load()
+    content = (home / "rows.jsonl").read_bytes()
+    earlier = [hashlib.sha256(content + mark).hexdigest() for mark in (b"", b"adjusted")]
+    assert any(map(data.has_digest, earlier)) != has_changed
 
 
 def test_a_stored_run_says_why_its_examples_have_changed(home):
