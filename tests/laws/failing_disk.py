@@ -235,7 +235,7 @@ def _run(words: list[str]) -> int:
         return 0
 
     forget_printed()
-    main.sweep = sweep
+    main.COMMANDS["sweep"] = sweep, *main.COMMANDS["sweep"][1:]
     return main.main(words)
 
 
