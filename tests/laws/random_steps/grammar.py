@@ -423,7 +423,7 @@ def with_kernels(kind, choose, case):
 
 def with_lookups(choose, case):
     is_sparse = choose.random() < 0.75
-    return case._replace(
+    case = case._replace(
         model="lookups",
         idioms=tuple(choose.choices([*lookups.LOOKUPS], k=choose.randint(1, 3))),
         layout=choose.choice([{"mesh": {}}, {"mesh": {"data": 4}}]),
@@ -432,6 +432,8 @@ def with_lookups(choose, case):
         view="plain",
         fires="sparse rows" if is_sparse else None,
     )
+    # With 1/g as its update, plain JAX itself gives other weights for another order of the sums.
+    return case._replace(layout={"mesh": {}}) if case.optimizer == "tables: inverse" else case
 
 
 def with_masks(choose, case):
