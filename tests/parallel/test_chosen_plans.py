@@ -262,6 +262,7 @@ def test_the_fastest_plan_on_the_clock_wins_and_is_stored(
     monkeypatch.setenv("RESEARCH_CACHE", str(tmp_path))
     monkeypatch.setattr(chosen, "TIMED", 2)
     monkeypatch.setattr(timing, "MOST_STEPS", 1)
+    monkeypatch.setattr(timing, "MAX_SECONDS", 1000)  # the favorite seems to take 100 in each round
     weights, x = blocks(new, 8, 16, 1), new(8, 8)
     by_formulas = sizes(research.shard(loss, weights, x))
     turn = timing._turn
