@@ -60,7 +60,7 @@ def evaluation(run: Run) -> dict[str, Any]:
 
 def num_parameters(run: Run) -> int:
     """Returns the number of parameters of all members together."""
-    state = LoadedRun(RunFolder(run.folder)).functions.abstract_state
+    state = LoadedRun(RunFolder(run.folder)).engine.abstract_state
     return sum(leaf.size for leaf in jax.tree.leaves(state.parameters))
 
 

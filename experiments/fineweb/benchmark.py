@@ -213,7 +213,7 @@ def disk_needs(
     assert isinstance(data, FineWeb)
     present = sum(min(p.stat().st_size, data.shard_bytes) for p in data.paths() if p.is_file())
     setup = RunSetup(experiment, experiment.mesh.build(devices), data.shapes())
-    state = jax.tree.leaves(setup.training.functions.abstract_state)
+    state = jax.tree.leaves(setup.training.engine.abstract_state)
     checkpoint = sum(leaf.size * leaf.dtype.itemsize for leaf in state)
     kept = config.keep_checkpoints + (config.keep_best is not None)
     kept += config.steps // config.keep_every if config.keep_every else 0
