@@ -123,8 +123,10 @@ def elastic_workers(problem, batches):
 
 def _with_counters_of(source, moments):
     """No update reads these counters, so they are the server's, like all else outside the model."""
-    counters = {name: optax.tree.get(source, name) for name in ("gradient_step", "step_count")}
-    return optax.tree.set(moments, **{name: n for name, n in counters.items() if n is not None})
+    for name in "gradient_step", "step_count":  # one call of `set` misses the inner one of a chain
+        if (counter := optax.tree.get(source, name)) is not None:
+            moments = optax.tree.set(moments, **{name: counter})
+    return moments
 
 
 def fedavg(problem, rounds, mu=0.0):
