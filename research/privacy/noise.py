@@ -58,6 +58,7 @@ import numpy as np
 from jax.sharding import NamedSharding
 
 from research.base import Tree
+from research.parallel.spmd.mesh import platform
 
 KEY_WORDS, BLOCK_WORDS = 8, 16
 CONSTANTS = np.frombuffer(b"expand 32-byte k", "<u4")
@@ -108,6 +109,8 @@ program contains it."""
 
 NORMALS = BLOCK_WORDS // 2
 """Normal numbers in a block."""
+CACHED_BLOCKS = 4096
+"""Number of blocks that a CPU computes at a time, so that all their rounds stay in its cache."""
 
 
 def gaussian(like: Tree, key: jax.Array, shardings: Tree | None = None, purpose: int = SUM) -> Tree:
@@ -186,8 +189,19 @@ def _noise(key: jax.Array, purpose: int, parts: list[_Part]) -> list[jax.Array]:
     counters = [part.counters() for part in parts]
     sizes = [part.size for part in counters]
     numbers = jnp.concatenate([jnp.full(size, i, jnp.uint32) for i, size in enumerate(sizes)])
-    words = blocks(key, jnp.concatenate([c.reshape(-1) for c in counters]), (numbers, purpose, 0))
-    normal = _normal(words[:NORMALS], words[NORMALS:]).T  # [blocks, NORMALS]
+    flat = jnp.concatenate([c.reshape(-1) for c in counters])
+
+    def of_blocks(counters: jax.Array, numbers: jax.Array) -> jax.Array:
+        words = blocks(key, counters, (numbers, purpose, 0))
+        return _normal(words[:NORMALS], words[NORMALS:]).T  # [blocks, NORMALS]
+
+    if platform() == "cpu" and len(flat) > CACHED_BLOCKS:
+        padding = 0, -len(flat) % CACHED_BLOCKS
+        chunks = [jnp.pad(each, padding).reshape(-1, CACHED_BLOCKS) for each in (flat, numbers)]
+        normal = jax.lax.map(lambda chunk: of_blocks(*chunk), chunks).reshape(-1, NORMALS)
+        normal = normal[: len(flat)]
+    else:
+        normal = of_blocks(flat, numbers)
     pieces = jnp.split(normal, np.cumsum(sizes)[:-1])
     return [
         part.select(piece.reshape(counter.shape[0], -1))

@@ -49,6 +49,14 @@ def test_noise_is_normal_and_dense() -> None:
         assert abs(np.corrcoef(numbers, np.ravel(other["a"]))[0, 1]) < 5 / np.sqrt(len(numbers))
 
 
+def test_the_chunks_of_a_cpu_give_the_noise_of_one_piece(monkeypatch) -> None:
+    like = [jnp.zeros((5, 12)), jnp.zeros(9)]
+    whole = gaussian(like, WORDS)
+    monkeypatch.setattr("research.privacy.noise.CACHED_BLOCKS", 7)
+    for part, expected in zip(gaussian(like, WORDS), whole, strict=True):
+        np.testing.assert_allclose(part, expected, rtol=1e-6, atol=1e-7)
+
+
 @pytest.mark.slow_cases("spec0")
 @pytest.mark.parametrize("spec", [P("data"), P("fsdp", ("data", "tensor")), P(None, "tensor"), P()])
 def test_noise_is_the_same_on_every_mesh(spec: P) -> None:
