@@ -69,17 +69,19 @@ class Product:
         )
 
     def matrices(self) -> tuple[jax.Array, jax.Array]:
-        """Returns x [positions, groups, inputs] and δ [positions, groups, outputs]."""
+        """Returns x [positions, groups, inputs] and δ [positions, groups, outputs]. A single group
+        has no axis, since XLA would transpose such factors in a slow loop on CPUs."""
         groups, inputs, outputs = self.axes()
         order = [0, *(axis + 1 for axis in (*groups, *inputs, *outputs))]
-        size = len(self.left), math.prod(self.shape[axis] for axis in groups), -1
+        num_groups = math.prod(self.shape[axis] for axis in groups)
+        size = (len(self.left), num_groups, -1) if num_groups > 1 else (len(self.left), -1)
         return self.left.transpose(order).reshape(size), self.right.transpose(order).reshape(size)
 
     def dense(self) -> jax.Array:
         """Returns the gradient itself, in float32."""
         groups, inputs, outputs = self.axes()
         order = [*groups, *inputs, *outputs]
-        by_group = _exact_einsum("tgi,tgo->gio", *self.matrices())
+        by_group = _exact_einsum("t...i,t...o->...io", *self.matrices())
         return by_group.reshape([self.shape[axis] for axis in order]).transpose(np.argsort(order))
 
     def orthogonal(self) -> "Product":
@@ -156,11 +158,11 @@ class Factored:
             features += x.shape[-1] + delta.shape[-1]
         if self.lookup is not None:
             rows = self.lookup.rows
-            values = self.lookup.values.reshape(len(rows), 1, -1)
+            values = self.lookup.values.reshape(len(rows), -1)
             terms.append(jnp.where(rows[:, None] == rows, _gram(values), 0))
             features += values.shape[-1]
         if self.product is not None and self.lookup is not None:
-            terms.append(2 * x[:, 0, rows] * _exact_einsum("sgo,tgo->gst", delta, values))
+            terms.append(2 * x[:, rows] * _exact_einsum("so,to->st", delta, values))
         total = jnp.stack([each.sum() for each in terms]).sum()
         size = jnp.stack([jnp.abs(each).sum() for each in terms]).sum()
         # If all features are equal, each addition rounds in the same direction, by a quarter of
@@ -219,7 +221,7 @@ def _exact_einsum(formula: str, *operands: jax.Array) -> jax.Array:
 
 def _gram(factor: jax.Array) -> jax.Array:
     """Returns [groups, positions, positions] for a factor [positions, groups, features]."""
-    return _exact_einsum("sgi,tgi->gst", factor, factor)
+    return _exact_einsum("s...i,t...i->...st", factor, factor)
 
 
 def _scaled(rows: jax.Array, factors: jax.Array) -> jax.Array:
