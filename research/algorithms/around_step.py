@@ -188,6 +188,10 @@ class AlgorithmStep:
         """Returns whether local steps run outside of any `vmap`."""
         return False
 
+    def _mean_trips(self, local: LocalStep, inputs: Inputs) -> float:
+        """Returns the mean length of the program's loop that follows the data, if it has one."""
+        return 1
+
     def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
         """Returns the arrays of one model, and a local batch whose examples come first."""
         return state.arrays, local.rows_first(inputs.batch)

@@ -83,7 +83,7 @@ class Setup(NamedTuple):
             analysis = Analysis(structure, self.loss, specification, self.mesh)
             return analysis.trace(True).program, analysis.rows
 
-        return Workload.of(forward, self.mesh)
+        return Workload(forward, self.mesh)
 
     def _specification(self) -> Specification:
         specification = self.data.specification

@@ -188,7 +188,7 @@ class StepFacts(NamedTuple):
     is_narrow: bool = False  # whether it computes with 16 bits on an accelerator
     expected: Sequence[Expected] = ()  # its messages in theory
     needs: Needs | None = None
-    local_steps: float | None = None  # of an average client, since they depend on its data
+    trips: float = 1  # of the loop whose length follows the data, as a client's local steps do
 
 
 class CompiledStep(NamedTuple):
@@ -217,14 +217,12 @@ def read_step(
         pipeline = _pipeline(program, sent, stages.schedule, facts.recomputes, bubble)
     time = utilization = None
     if hardware is not None:
-        time = step_time(program, sizes, hardware, bubble)
+        time = step_time(program, sizes, hardware, bubble, facts.trips)
         flops = flops_without_remat(program)
         if time.total > 0 and flops > 0:  # they are NaN for a `while_loop`
             utilization = flops / time.total / hardware.flops
 
-    flops = matrix_flops(program)
-    if facts.local_steps is not None:  # in a round in which all updates are finite
-        flops = matrix_flops(program, facts.local_steps, branches=False)
+    flops = matrix_flops(program, facts.trips)
     workspace = _unplanned_workspace(program, mesh) if is_deterministic(facts.deterministic) else 0
 
     warnings = [*_warnings(_splitting(sizes, facts.zero), placed)]
@@ -274,7 +272,7 @@ def inspect(
         is_narrow=step.itemsize == 2,
         expected=expected(step),
         needs=step.engine.needs(),
-        local_steps=load.steps,
+        trips=load.steps or 1,
     )
     found = read_step(compiled, facts, hardware)
 

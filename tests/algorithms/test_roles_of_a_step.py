@@ -307,6 +307,25 @@ def test_a_step_that_forms_its_batches_is_inspected_for_absent_gpus(algorithm):
     assert inspection.mesh["data" if is_private else "replica"] == 2
 
 
+def test_an_inspection_counts_all_local_steps_of_a_round_once():
+    step = research.jit(descend, algorithm=FedAvg(clients_per_round=2), mesh={"data": 1})
+    state = step.init(lambda: jnp.zeros((8, 8)), X[:8])
+    inspection = research.inspect(step, state, {0: X[:8], 1: np.tile(X[:8], (5, 1))})
+    assert inspection.flops == (8 + 40) * 2 * (2 * 8 * 8)  # a matmul and its gradient
+
+
+def test_an_inspection_counts_all_microbatches_of_a_private_step():
+    def flops(rows):
+        algorithm = DPSGD(noise_multiplier=9.0, microbatch=4)
+        step = research.jit(descend, algorithm=algorithm, mesh={"data": 1})
+        state = step.init(lambda: jnp.zeros((8, 8)), X[:rows])
+        batch = next(step.batches(state, np.tile(X, (8, 1)), steps=2))
+        return research.inspect(step, state, batch).flops
+
+    # The last microbatch has 1.5 rows of padding on average.
+    assert flops(30) / flops(14) == pytest.approx((30 + 1.5) / (14 + 1.5), rel=0.1)
+
+
 def test_a_mean_with_a_summed_penalty_is_averaged_over_the_replicas():
     def penalized(w, x):
         return loss(w, x) + 1e-4 * jnp.abs(x @ w).sum()

@@ -1,6 +1,7 @@
 """How many clients, replicas, members and private examples a device computes side by side."""
 
 import importlib.util
+from statistics import NormalDist
 
 import jax
 import jax.numpy as jnp
@@ -10,9 +11,9 @@ import research
 from research.algorithms import DPSGD, ClientPrivacy, DeepEnsemble, DiLoCo, FedAvg, Setup
 from research.cost.topology import compiling_for
 from research.data.shapes import shapes_only
-from research.models import CNNConfig, Specification, TransformerConfig
+from research.models import CNNConfig, MLPConfig, Specification, TransformerConfig
 from research.optimizers import SGD
-from research.parallel.library.choice.widths import Cost, Workload
+from research.parallel.library.choice.widths import Cost, Costs, Workload
 from research.parallel.spmd.mesh import MeshConfig
 
 needs_gpu_compiler = pytest.mark.skipif(
@@ -30,15 +31,32 @@ PRIVATE_CLIENTS = FedAvg(
 PRIVATE = DPSGD(noise_multiplier=2.0)
 
 
-def resolved(algorithm, model, data, devices):
+def resolved(algorithm, model, data, devices, batch=16):
     mesh = MeshConfig(data=1).build(devices[:1])
-    return algorithm.resolve(Setup(model, data, SGD(), mesh, steps=1, batch_size=16))
+    return algorithm.resolve(Setup(model, data, SGD(), mesh, steps=1, batch_size=batch))
 
 
 def test_a_cpu_takes_one_model_after_another():
     for algorithm in CLIENTS, DiLoCo(replicas=4), DeepEnsemble(members=4):
         assert resolved(algorithm, *SMALL, jax.devices()).schedule == "scan"
-    assert resolved(PRIVATE, *SMALL, jax.devices()).microbatch == 32
+
+
+def test_a_cpu_takes_more_examples_of_an_mlp_than_of_a_transformer():
+    of_mlp = resolved(PRIVATE, MLPConfig(widths=(512,)), SMALL[1], jax.devices(), batch=1024)
+    assert of_mlp.microbatch > 128
+    assert resolved(PRIVATE, *LARGE, jax.devices(), batch=1024).microbatch == 1
+
+
+def test_the_gradients_of_a_recurrent_layer_limit_the_examples():
+    """Ghost clipping stores these for each example."""
+
+    def loss(w, x):
+        return jax.lax.scan(lambda h, row: (jnp.tanh(h @ w + row), None), x[0], x)[0].sum()
+
+    program = jax.make_jaxpr(loss)(jnp.zeros((1024, 1024)), jnp.zeros((4, 2, 1024))).jaxpr
+    costs = Workload(lambda: (program, 2), MeshConfig(data=1).build(jax.devices()[:1])).costs
+    width = costs.num_examples(NormalDist(4096, 64), stores_gradients=False)
+    assert width * 4 * 1024**2 <= costs.room
 
 
 @needs_gpu_compiler
@@ -49,10 +67,10 @@ def test_a_gpu_takes_only_small_models_side_by_side():
         assert clients.width in (10, 25, 50)
         assert resolved(DiLoCo(replicas=4), *SMALL, gpus).schedule == "vmap"
         assert resolved(DeepEnsemble(members=4), *SMALL, gpus).schedule == "vmap"
-        assert resolved(PRIVATE, *SMALL, gpus).microbatch > 32
+        assert resolved(PRIVATE, *SMALL, gpus, batch=256).microbatch > 32
 
         assert resolved(CLIENTS, *LARGE, gpus).schedule == "scan"
-        assert resolved(PRIVATE, *LARGE, gpus).microbatch < 32
+        assert resolved(PRIVATE, *LARGE, gpus, batch=256).microbatch < 32
         assert resolved(PRIVATE_CLIENTS, *SMALL, gpus).schedule == "scan"
         assert resolved(FedAvg(schedule="scan"), *SMALL, gpus).schedule == "scan"
 
@@ -72,7 +90,13 @@ def test_a_step_gets_the_same_choice():
 
 
 def test_the_memory_limits_the_width():
-    waiting = Workload(launches=1.0, weights=Cost(1e-6, 10), example=Cost(1e-6, 1), room=100)
+    waiting = Costs(1.0, Cost(1e-6, 10), example=Cost(1e-6, 1), unfactored=Cost(0, 0), room=100)
     assert waiting.num_models([1, 2, 5, 10], rows=10) == 5
-    assert waiting.num_examples(stores_gradients=False) == 64
-    assert waiting.num_examples(stores_gradients=True) == 8
+    sample = NormalDist(10_000, 100)
+    assert waiting.num_examples(sample, stores_gradients=False) == 96
+    assert waiting.num_examples(sample, stores_gradients=True) == 8
+
+
+def test_a_microbatch_is_not_much_larger_than_the_sample():
+    waiting = Costs(1.0, Cost(0, 0), example=Cost(1e-3, 1), unfactored=Cost(0, 0), room=10**6)
+    assert 256 < waiting.num_examples(NormalDist(256, 16), stores_gradients=False) <= 320

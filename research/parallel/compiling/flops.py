@@ -21,15 +21,15 @@ from research.parallel.compiling.hlo import (
 from research.parallel.kernels.custom_kernels import stated_work
 
 
-def matrix_flops(program: HloProgram, trips: float = 1, branches: bool = True) -> float:
+def matrix_flops(program: HloProgram, trips: float = 1) -> float:
     """Returns the FLOPs of one run of `program` on one device.
 
-    Loops of unknown length count `trips` times. A conditional counts with its costliest branch, or
-    without `branches` not at all.
+    An outermost loop of unknown length counts `trips` times. A conditional counts with its
+    costliest branch.
     """
 
     def work(visit: Visit) -> float:
-        return trips**visit.unknown * _work(visit) if branches or not visit.branches else 0
+        return (trips if visit.unknown else 1) * _work(visit)
 
     return float(sum(map(work, program.visits(work))))
 

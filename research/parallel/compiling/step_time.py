@@ -16,6 +16,7 @@ import re
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -197,11 +198,16 @@ Bubble = Callable[[Mapping[str, float]], float]
 
 
 def step_time(
-    program: HloProgram, mesh: Mapping[str, int], hardware: Hardware, bubble: Bubble | None = None
+    program: HloProgram,
+    mesh: Mapping[str, int],
+    hardware: Hardware,
+    bubble: Bubble | None = None,
+    trips: float = 1,
 ) -> StepTime:
-    """Returns the estimated time of a compiled step on the GPUs of `mesh`, and its lower bound."""
-    bound = _Timeline(best_case(hardware), program, mesh, hardware).of_step(bubble)
-    timeline = _Timeline(calibrated(hardware), program, mesh, hardware).of_step(bubble)
+    """Returns the estimated time of a compiled step on the GPUs of `mesh`, and its lower bound. An
+    outermost loop of unknown length counts `trips` times."""
+    bound = _Timeline(best_case(hardware), program, mesh, hardware).of_step(bubble, trips)
+    timeline = _Timeline(calibrated(hardware), program, mesh, hardware).of_step(bubble, trips)
     return replace(timeline.result(), lower_bound=sum(bound.seconds.values()))
 
 
@@ -217,6 +223,7 @@ class _KernelRun(NamedTuple):
     """A kernel at one place of a step, with the seconds of one call."""
 
     visit: Visit
+    times: float
     kernel: Kernel
     matmuls: float
     memory: float
@@ -234,9 +241,9 @@ class _Timeline:
         self.waiting: dict[str, float] = defaultdict(float)  # by mesh axes
         self.passes: dict[str, float] = defaultdict(float)  # seconds of those that stages skip
 
-    def of_step(self, bubble: Bubble | None) -> "_Timeline":
+    def of_step(self, bubble: Bubble | None, trips: float = 1) -> "_Timeline":
         """Follows the whole program, and returns this timeline."""
-        self.run(self.program.entry, 1)
+        self.run(self.program.entry, 1, trips)
         passes = {name: seconds for name, seconds in self.passes.items() if name}
         if bubble is not None and passes:  # an idle stage waits for a message
             self.seconds["communication"] += sum(passes.values()) * (1 / (1 - bubble(passes)) - 1)
@@ -252,8 +259,9 @@ class _Timeline:
             causes=replace(_causes(self.kernels, origins), waiting=dict(self.waiting)),
         )
 
-    def run(self, name: str, times: int) -> float:
+    def run(self, name: str, times: float, unknown_trips: float) -> float:
         """Returns the seconds of one run of a computation, which the program runs `times` times."""
+        run = partial(self.run, unknown_trips=unknown_trips)
         now = free = 0.0  # free: when the last message has arrived
         arrival: dict[str, float] = {}
         axes: dict[str, str] = {}
@@ -261,24 +269,27 @@ class _Timeline:
         for instruction in computation.instructions.values():
             opcode = instruction.opcode
             if stated := stated_runs(instruction):
-                mean = sum(share * self.run(each, round(times * share)) for each, share in stated)
+                mean = sum(share * run(each, round(times * share)) for each, share in stated)
                 self.passes[pass_of(instruction) if opcode == "while" else ""] += mean * times
                 now += mean
             elif opcode == "while":
-                trips = self.program.trips(instruction) or 1
-                now += trips * self.run(str(instruction.attribute("body")), times * trips)
+                body = str(instruction.attribute("body"))
+                if trips := self.program.trips(instruction):
+                    now += trips * run(body, times * trips)
+                else:
+                    now += unknown_trips * self.run(body, times * unknown_trips, unknown_trips=1)
             elif opcode == "conditional":
-                now += self.run(max(branches_of(instruction), key=self._seconds_of), times)
+                now += run(max(branches_of(instruction), key=self._seconds_of), times)
             elif opcode == "call":
-                now += self.run(str(instruction.attribute("to_apply")), times)
+                now += run(str(instruction.attribute("to_apply")), times)
             elif opcode.endswith("-done"):
                 if (start := instruction.operands[0]) in arrival:
                     now += self._wait(arrival[start] - now, times, axes[start])
             elif opcode not in NO_KERNEL:
-                visit = Visit(instruction, computation, times, 0, ())
+                visit = Visit(instruction, computation, 1, 0, ())
                 travel = self._travel(visit)
                 if travel is None:
-                    now += self._compute(visit)
+                    now += self._compute(visit, times)
                 else:
                     free = arrival[instruction.name] = max(now, free) + travel.seconds
                     axes[instruction.name] = travel.axes
@@ -290,7 +301,9 @@ class _Timeline:
 
     def _seconds_of(self, name: str) -> float:
         """Returns the seconds of a branch, and adds them to no total."""
-        return _Timeline(self.rates, self.program, self.mesh, self.hardware).run(name, 1)
+        return _Timeline(self.rates, self.program, self.mesh, self.hardware).run(
+            name, 1, unknown_trips=1
+        )
 
     def _travel(self, visit: Visit) -> _Travel | None:
         """Returns the times of a message, or None if the instruction is none."""
@@ -315,21 +328,21 @@ class _Timeline:
         devices = np.arange(np.prod([*self.mesh.values()])).reshape([*self.mesh.values()])
         return devices[tuple(slice(None) if axis in axes else 0 for axis in self.mesh)]
 
-    def _wait(self, seconds: float, times: int, axes: str) -> float:
+    def _wait(self, seconds: float, times: float, axes: str) -> float:
         waited = max(seconds, 0.0)
         self.seconds["communication"] += waited * times
         self.waiting[axes] += waited * times
         return waited
 
-    def _compute(self, visit: Visit) -> float:
+    def _compute(self, visit: Visit, times: float) -> float:
         kernel = kernel_of(visit.instruction, visit.computation, self.program)
         matmuls, memory = kernel.seconds(self.rates)
         if visit.instruction.touches_host and visit.instruction.opcode != "custom-call":
             is_copy = visit.instruction.opcode == "copy-start"  # its result lists both arrays
             memory = kernel.bytes / (3 if is_copy else 2) / HOST_LINK
-        self.seconds["matmuls"] += matmuls * visit.times
-        self.seconds["memory"] += memory * visit.times
-        self.kernels.append(_KernelRun(visit, kernel, matmuls, memory))
+        self.seconds["matmuls"] += matmuls * times
+        self.seconds["memory"] += memory * times
+        self.kernels.append(_KernelRun(visit, times, kernel, matmuls, memory))
         return matmuls + memory
 
 
@@ -337,7 +350,7 @@ def _by_origin(runs: list[_KernelRun], origins: Origins, rates: Rates) -> list[K
     """Returns the kernels by the user's lines and parameters, slowest first."""
     rows: dict[tuple[str, Origin, str, str], KernelTime] = {}
     for run in runs:
-        instruction, times = run.visit.instruction, run.visit.times
+        instruction, times = run.visit.instruction, run.times
         named = _named_part(instruction, origins)
         origin = origins.of_kernel(run.visit.computation, instruction)
         scope = "" if origin != Origin() else "/".join(_user_scopes(named))
@@ -358,8 +371,8 @@ def _by_origin(runs: list[_KernelRun], origins: Origins, rates: Rates) -> list[K
         )
         rows[key] = replace(
             row,
-            calls=row.calls + times,
-            bytes=row.bytes + times * run.kernel.bytes,
+            calls=row.calls + round(times),
+            bytes=row.bytes + round(times * run.kernel.bytes),
             seconds=row.seconds + times * (run.matmuls + run.memory),
         )
     return sorted(rows.values(), key=lambda row: -row.seconds)
@@ -403,7 +416,7 @@ def _described(run: _KernelRun, named: Instruction, origins: Origins) -> str:
 def _causes(runs: list[_KernelRun], origins: Origins) -> Causes:
     causes = Causes()
     for run in runs:
-        instruction, times = run.visit.instruction, run.visit.times
+        instruction, times = run.visit.instruction, run.times
         source = _named_part(instruction, origins).source
         seconds = run.matmuls + run.memory
         is_copy = origins.only_moves(instruction)
@@ -414,7 +427,9 @@ def _causes(runs: list[_KernelRun], origins: Origins) -> Causes:
             causes.float32_matmuls += times * run.matmuls
         if "rematted_computation" in source:
             causes.recomputation += times * seconds
-            causes.recomputed_bytes += 0 if is_copy else times * _bytes(instruction.arrays[:1])
+            causes.recomputed_bytes += (
+                0 if is_copy else round(times * _bytes(instruction.arrays[:1]))
+            )
         if is_copy and times > 1 and re.search(r"dynamic_(update_)?slice$", source):
             causes.copies_in_loops += times * seconds
     return causes

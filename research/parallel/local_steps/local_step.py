@@ -301,7 +301,7 @@ class LocalStep:
 
     def workload(self) -> Workload:
         """Returns the estimate by which models or examples run side by side."""
-        return Workload.of(lambda: (self.roles.flow.program, self.rows), self.plan.mesh)
+        return Workload(lambda: (self.roles.flow.program, self.rows), self.plan.mesh)
 
     def program_for(self, batch: Sequence[Sequence[int]]) -> Jaxpr:
         """Returns the step on the devices of a replica, with JAX's gradient, for other shapes of

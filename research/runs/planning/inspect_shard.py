@@ -85,7 +85,7 @@ def _inspect_planned(step: Jit | AlgorithmStep, arguments: tuple[Tree, ...]) -> 
         local, state, inputs = step._call(arguments, {})
         program = step._programs(local)
         shapes = program.placed_shapes(*shapes_on_no_mesh((state, inputs)))
-        return _inspect_on_mesh(program, shapes, local.mesh)
+        return _inspect_on_mesh(program, shapes, local.mesh, step._mean_trips(local, inputs))
     with step._pure_call(arguments, {}) as call:
         planned = step._planned(call)
         if planned.main is None:
@@ -309,7 +309,7 @@ def _on_devices(mesh: Mesh | AbstractMesh, devices: Sequence[jax.Device]) -> Mes
 
 
 def _inspect_on_mesh(
-    step: Wrapped | MeshStep, arguments: tuple[Tree, ...], mesh: Mesh
+    step: Wrapped | MeshStep, arguments: tuple[Tree, ...], mesh: Mesh, trips: float = 1
 ) -> ShardInspection:
     """Returns the cost of `step(*arguments)` on a `mesh` that has the axes of their shardings."""
 
@@ -342,5 +342,5 @@ def _inspect_on_mesh(
     stored = bytes_per_device(weights)
     held = Held(stored, state=stored)  # nothing tells gradients or an optimizer apart
     with_our_axes = with_axes(mesh, AXES)  # the reports ask for the size of each of our axes
-    inspection = read_step(compiled, StepFacts(with_our_axes, weights, held))
+    inspection = read_step(compiled, StepFacts(with_our_axes, weights, held, trips=trips))
     return replace(ShardInspection(**vars(inspection)), remat_option="remat")

@@ -390,11 +390,12 @@ class Round[Single: ServerModel = Learner](Engine[Single]):
             first = sums, (new_states, updates) = run(check=not is_mean)
             if is_mean:
                 is_finite = finite((sums.updates, sums.buffers, new_states)).astype(jnp.float32)
-                sums, (new_states, updates) = jax.lax.cond(
-                    devices.sum(is_finite) == devices.count,  # all must take the same branch
-                    lambda: first,
-                    lambda: run(check=True),
-                )
+                with jax.named_scope("runs_0_1_of_1"):  # so estimates leave out the second run
+                    sums, (new_states, updates) = jax.lax.cond(
+                        devices.sum(is_finite) == devices.count,  # all must take the same branch
+                        lambda: first,
+                        lambda: run(check=True),
+                    )
             maximum = partial(jax.lax.pmax, axis_name=DEVICE)
             total = combine_sums(devices.sum, maximum, self.sent.take(sums))
             return self.sent.fill(total, sums), new_states, updates

@@ -370,6 +370,13 @@ class FederatedStep(BatchingStep):
     def _may_skip_padding(self, local: LocalStep) -> bool:
         return self._round(local).width == 1
 
+    def _mean_trips(self, local: LocalStep, inputs: Inputs) -> float:
+        if isinstance(inputs.batch, _Parts):
+            return 1  # such a round has no single program
+        # Clients that run side by side wait for the one with the most steps.
+        side_by_side = inputs.batch.info["steps"].reshape(-1, self._round(local).width)
+        return float(side_by_side.max(axis=1).mean())
+
     def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
         info, examples, *_ = inputs.batch
         cohort, share = jax.tree.leaves(examples)[0].shape[:2]

@@ -6,17 +6,20 @@ determines the noise. A subclass returns its batches, and describes its clipping
 """
 
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from statistics import NormalDist
 from typing import ClassVar, Self
 
 import jax
+from jax.sharding import Mesh
 
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
 from research.algorithms.own_loss import TreeModule
 from research.algorithms.private.engine.clipping import (
     NormMethod,
+    devices_of_batch,
     gradient_of_objective,
     padded_batch,
 )
@@ -120,6 +123,11 @@ def _check_axes(sizes: Mapping[str, int]) -> None:
             )
 
 
+def _size_of_unit(setup: Setup) -> int:
+    train = setup.data.train
+    return train.size if isinstance(train, UnitExamples) else 1
+
+
 EVALUATION_BATCH_SIZE = 512
 """Number of examples that --run.evaluate-batches counts as one batch. (`--data.batch` is the
 expected size of a random batch.)"""
@@ -165,7 +173,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
 
     microbatch: PositiveInt | None = None
     """Number of examples that a device clips at a time. A smaller number needs less memory (None:
-    32 on a CPU, and on an accelerator as many as keep it busy, by an estimate)."""
+    the fastest number that fits, by an estimate)."""
 
     exact_noise: bool = False
     """Whether sums and noise are exact integers. Otherwise, the low bits of floats reveal a little
@@ -269,23 +277,29 @@ class PrivateAlgorithm(AuditableAlgorithm):
             )
         return super().prepare_data(by_unit(data, 1 if self.canaries else size), seed)
 
-    def microbatch_for(self, workload: Callable[[], Workload]) -> int:
-        """Returns the stated `microbatch`, or else the best one by estimate."""
+    def microbatch_for(self, workload: Workload, mesh: Mesh, units: float, size: int = 1) -> int:
+        """Returns the stated `microbatch`, or else the best one by estimate. A step has so many
+        `units` on average, each with the examples of this `size`."""
         stores_gradients = self.norm_method == "per_example" or self.exact_noise
-        return self.microbatch or workload().num_examples(stores_gradients)
+        sample = NormalDist(units, units**0.5) * size / devices_of_batch(mesh)
+        return self.microbatch or workload.costs.num_examples(sample, stores_gradients)
+
+    def _microbatch_in(self, setup: Setup) -> int:
+        return self.microbatch_for(
+            setup.workload(), setup.mesh, setup.batch_size, _size_of_unit(setup)
+        )
 
     def resolve(self, setup: Setup) -> Self:
         noise = self.noise_multiplier
         if noise is None:
             noise = self.plan(setup).event.noise_multiplier
-        return replace(self, noise_multiplier=noise, microbatch=self.microbatch_for(setup.workload))
+        return replace(self, noise_multiplier=noise, microbatch=self._microbatch_in(setup))
 
     def build(self, setup: Setup) -> Training:
         plan = self.plan(setup)
         keys = StepKeys.of(setup.keys, self.seed)
         mechanism = self.mechanism(plan, keys)
-        size = setup.data.train.size if isinstance(setup.data.train, UnitExamples) else 1
-        microbatch = max(self.microbatch_for(setup.workload) // size, 1)
+        microbatch = max(self._microbatch_in(setup) // _size_of_unit(setup), 1)
         rows, microbatches = padded_batch(plan.most, microbatch, setup.mesh)
         training = AuditableTraining(
             setup,

@@ -114,10 +114,15 @@ def statistics(
     }
 
 
+def devices_of_batch(mesh: Mesh) -> int:
+    """Returns the number of devices that divide the examples."""
+    return math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes)
+
+
 def padded_batch(examples: int, microbatch: int, mesh: Mesh) -> tuple[int, int]:
     """Returns the number of rows and of microbatches of a batch that has room for `examples`
     examples. Each device gets at most `microbatch` examples of a microbatch."""
-    devices = math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes)
+    devices = devices_of_batch(mesh)
     size = min(microbatch, -(-examples // devices)) * devices
     microbatches = -(-examples // size)
     return size * microbatches, microbatches
@@ -226,7 +231,8 @@ def per_example(
         gradients, norms, metrics = without_manual_axes(partial(side_by_side(of_row), rows))
         weights = weights_of_examples(rows)
         clipping = _safe_factors(norms, bounds)
-        factors = clipping.factors * (weights > 0)[:, None]
+        # Without the barrier, XLA would compute the factors again for each weight.
+        factors = jax.lax.optimization_barrier(clipping.factors * (weights > 0)[:, None])
         bound = jnp.sqrt(jnp.sum(bounds**2))
 
         def sum_of(number: int, of_examples: Tree) -> jax.Array:

@@ -16,6 +16,7 @@ between two starts. So the noise of such a step also depends on a checksum of it
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from statistics import NormalDist
 from typing import NoReturn, cast
 
 import jax
@@ -57,6 +58,7 @@ from research.models.model import Extras
 from research.optimizers import SGD
 from research.parallel.jaxprs.rewriting import Note, place_of, with_rewrites
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
+from research.parallel.library.choice.widths import mean_microbatches
 from research.parallel.library.settings import Settings
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.recomputation import Remat, with_remat
@@ -278,7 +280,7 @@ class PrivateStep(BatchingStep):
         local = self._first
         plan = algorithm.plan_for(algorithm.budget, len(source), local.rows, steps)
         keys = StepKeys.of(None, algorithm.seed)
-        microbatch = algorithm.microbatch_for(local.workload)
+        microbatch = algorithm.microbatch_for(local.workload(), local.mesh, plan.expected)
         self._algorithm = replace(algorithm, microbatch=microbatch)
         rows, self._microbatches = padded_batch(plan.most, microbatch, local.mesh)
         self._mechanism = algorithm.mechanism(plan, keys)
@@ -349,6 +351,11 @@ class PrivateStep(BatchingStep):
         if self._mechanism.quantile is None:  # a restored state may have another clipping norm
             own = own._replace(bounds=jnp.asarray(self._private_engine.stated_bounds()))
         return super()._advance(local, state._replace(algorithm=own), inputs)
+
+    def _mean_trips(self, local: LocalStep, inputs: Inputs) -> float:
+        expected = self._mechanism.expected
+        microbatch = len(inputs.batch["sample"]["weights"]) // self._microbatches
+        return mean_microbatches(NormalDist(expected, expected**0.5), microbatch)
 
     def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
         own: PrivateState = state.algorithm

@@ -6,20 +6,29 @@ launches. A `vmap` over w models launches each kernel once, so the time of a mod
     launches / w + work
 
 The least w that makes the first term small is best. A larger one needs more memory, and lets small
-clients wait for large ones. The choice reads only shapes and a data sheet, so it is repeatable.
+clients wait for large ones. Private examples also share the traffic of the weights. Their number n
+is random, and their last microbatch is padded, so a step takes about
+
+    ⌈n / w⌉ · (launches + traffic of the weights + w · work)
+
+The choice reads only shapes and a data sheet, so it is repeatable.
 """
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from statistics import NormalDist
 from typing import NamedTuple
 
-from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 from jax.sharding import Mesh
 
 from research.hosts.system.hardware import calibrated, hardware_like
 from research.parallel.compiling.step_time import SHORTEST
-from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.rewriting import equations_of
 
 UNFUSED = "dot_general", "ragged_dot", "conv_general", "reduce_", "gather", "scatter", "cum", "sort"
 """The beginnings of the names of primitives at which XLA starts a new kernel."""
@@ -30,47 +39,35 @@ COPIES = 4
 WAITING = 0.25
 """Share of the work's time for which a device may still wait."""
 ROOM = 0.5
-"""Share of a device's memory that the models or the examples may take."""
-EXAMPLES_ON_CPUS = 32
+"""Share of an accelerator's memory that the models or the examples may take."""
+ROOM_ON_CPUS = 2**29
+"""The same in bytes for a CPU, whose memory all virtual devices share."""
+MICROBATCHES = sorted(
+    {1, 2, 4} | {size << shift for size in range(8, 128, 8) for shift in range(8)}
+)
+"""The numbers of private examples among which the estimate chooses."""
+NEARLY_BEST = 1.03
+"""Factor by which a microbatch may be slower than the fastest one, if it is smaller."""
 
 
 class Cost(NamedTuple):
     """The time and the memory of a part of a step."""
 
-    seconds: float = 0.0
-    bytes: float = 0.0
+    seconds: float
+    bytes: float
 
 
-class Workload(NamedTuple):
-    """The estimated step of one model on an accelerator. The defaults stand for a CPU, where one
-    model after another is faster, since its arrays stay in the cache."""
+class Costs(NamedTuple):
+    """The estimated step of one model."""
 
-    launches: float = 0.0
+    launches: float
     """The least time of all its kernels (seconds)."""
-    weights: Cost = Cost()
-    example: Cost = Cost()
-    room: float | None = None
+    weights: Cost
+    example: Cost
+    unfactored: Cost
+    """The weights of which even ghost clipping stores a gradient for each example."""
+    room: float
     """The memory that it may use (bytes)."""
-
-    @classmethod
-    def of(cls, forward: Callable[[], tuple[Jaxpr, int]], mesh: Mesh) -> "Workload":
-        """`forward()` returns the program of the loss, and its number of examples."""
-        device = mesh.devices.flat[0]
-        hardware = hardware_like(device.platform, device.device_kind)
-        if hardware.is_cpu:
-            return cls()
-        rates = calibrated(hardware)
-        program, rows = forward()
-        unfused = [*_unfused(program)]
-        weights = COPIES * _size(program.invars)
-        activations = COPIES * sum(runs * _size(each.outvars) for each, runs in unfused) / rows
-        flops = 6 * sum(map(work_of, program.eqns)) / rows
-        return cls(
-            launches=SHORTEST * KERNELS * sum(runs for _, runs in unfused),
-            weights=Cost(weights / rates.memory, weights),
-            example=Cost(flops / rates.matmuls + activations / rates.memory, activations),
-            room=ROOM * hardware.usable_memory,
-        )
 
     def num_models(self, widths: Sequence[int], rows: int) -> int:
         """Returns the best of the ascending `widths` for models with so many `rows` each."""
@@ -78,23 +75,63 @@ class Workload(NamedTuple):
         # A `vmap` rules out skipped padding and some kernels, so it must promise a factor of 2.
         if self.launches <= seconds:
             return 1
-        size = self.weights.bytes + rows * self.example.bytes
-        return self._least(widths, self.launches, Cost(seconds, size))
-
-    def num_examples(self, stores_gradients: bool) -> int:
-        """Returns the best number of single examples. They share the traffic of the weights."""
-        if self.room is None:
-            return EXAMPLES_ON_CPUS
-        example = self.example
-        if stores_gradients:
-            example = Cost._make(map(sum, zip(example, self.weights, strict=True)))
-        widths = [2**power for power in range(13)]
-        return self._least(widths, self.launches + self.weights.seconds, example)
-
-    def _least(self, widths: Sequence[int], shared_seconds: float, each: Cost) -> int:
-        fitting = [width for width in widths if width * each.bytes <= (self.room or 0)] or [1]
-        enough = (width for width in fitting if shared_seconds / width <= WAITING * each.seconds)
+        fitting = self._fitting(widths, self.weights.bytes + rows * self.example.bytes)
+        enough = (width for width in fitting if self.launches / width <= WAITING * seconds)
         return next(enough, fitting[-1])
+
+    def num_examples(self, sample: NormalDist, stores_gradients: bool) -> int:
+        """Returns the best microbatch for a device whose `sample` has a random size."""
+        stored = self.weights if stores_gradients else self.unfactored
+        shared = self.launches + self.weights.seconds
+        each = self.example.seconds + stored.seconds
+        widths = self._fitting(MICROBATCHES, self.example.bytes + stored.bytes)
+        seconds = {
+            width: mean_microbatches(sample, width) * (shared + width * each) for width in widths
+        }
+        return next(w for w in widths if seconds[w] <= NEARLY_BEST * min(seconds.values()))
+
+    def _fitting(self, widths: Sequence[int], size: float) -> list[int]:
+        return [width for width in widths if width * size <= self.room] or [1]
+
+
+class Workload:
+    """A model on a `mesh`. `forward()` returns the program of its loss, and its number of examples.
+    It is called only if a choice needs it."""
+
+    def __init__(self, forward: Callable[[], tuple[Jaxpr, int]], mesh: Mesh):
+        device = mesh.devices.flat[0]
+        self._forward = forward
+        self._hardware = hardware_like(device.platform, device.device_kind)
+
+    def num_models(self, widths: Sequence[int], rows: int) -> int:
+        """See `Costs`. A CPU takes one after another, since its arrays then stay in the cache."""
+        return 1 if self._hardware.is_cpu else self.costs.num_models(widths, rows)
+
+    @cached_property
+    def costs(self) -> Costs:
+        """The estimate."""
+        hardware = self._hardware
+        rates = calibrated(hardware)
+        program, rows = self._forward()
+        unfused = [*_unfused(program)]
+        weights = COPIES * _size(program.invars)
+        unfactored = min(COPIES * _size(_unfactored(program)), weights)
+        activations = COPIES * sum(runs * _size(each.outvars) for each, runs in unfused) / rows
+        flops = 6 * sum(map(work_of, program.eqns)) / rows
+        return Costs(
+            launches=SHORTEST * KERNELS * sum(runs for _, runs in unfused),
+            weights=Cost(weights / rates.memory, weights),
+            example=Cost(flops / rates.matmuls + activations / rates.memory, activations),
+            unfactored=Cost(unfactored / rates.memory, unfactored),
+            room=ROOM_ON_CPUS if hardware.is_cpu else ROOM * hardware.usable_memory,
+        )
+
+
+def mean_microbatches(sample: NormalDist, width: int) -> float:
+    """Returns the mean of ⌈n / `width`⌉ over the sizes n of a `sample`."""
+    certain = max(int((sample.mean - 5 * sample.stdev) / width), 0)
+    starts = range(certain * width, math.ceil(sample.mean + 5 * sample.stdev), width)
+    return certain + sum(1 - sample.cdf(start + 0.5) for start in starts)
 
 
 def _unfused(program: Jaxpr, runs: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
@@ -107,6 +144,15 @@ def _unfused(program: Jaxpr, runs: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
             yield from _unfused(body, runs * equation.params.get("length", 1))
 
 
-def _size(variables: Iterable[Var]) -> int:
+def _unfactored(program: Jaxpr) -> Iterator[Atom]:
+    """Yields the weights of experts, and what all turns of a loop read, as in an RNN."""
+    for equation in equations_of(program):
+        if equation.primitive.name.startswith("ragged_dot"):
+            yield equation.invars[1]
+        for body in bodies_of(equation, ("scan", "while")):
+            yield from body.split(equation.invars).constants
+
+
+def _size(arrays: Iterable[Atom]) -> int:
     """Returns the bytes of some arrays in float32."""
-    return 4 * sum(math.prod(shape(variable)) for variable in variables)
+    return 4 * sum(math.prod(shape(array)) for array in arrays)
