@@ -1,248 +1,198 @@
-"""Compares a step of DP-SGD with a step without privacy and with Opacus, for a CNN on 256 images.
+"""Compares a step of DP-SGD with the same step without privacy, and with Opacus, for six models.
 
-    python scripts/benchmarks/private_step.py --peers-python /path/to/python [--threads 2] [--quick]
+    python scripts/benchmarks/private_step.py [--models transformer vit] [--estimate] [--quick]
 
-A step of the CNN of McMahan et al. 2017 (1,663,370 parameters) on 256 images of random numbers:
-forward, backward, clipping to a norm of 1, noise and the update of SGD. Ours clips by `ghost` and
-by `per_example`, Opacus by its hooks and by its ghost clipping. PyTorch also runs a plain step. All
-have the same 256 examples in every step (no sampling), and take turns. Before anything is timed, a
-step without noise must give the same parameters on all sides.
+Reigen gets each model with no option, as a step of `research.jit` and as a run. Its private steps
+draw Poisson samples, and their times include that. Opacus gets a model with the same layers and one
+fixed batch of the average size, and the faster of its two modes counts. All sides use Adam, and
+take turns on one core. A time is the mean of a block of steps, since samples differ in size.
+
+`--estimate` times nothing. It compiles both steps of larger models in bfloat16 for an absent H200,
+and compares what `research.inspect` estimates. That needs the extra `gpu-compiler`.
 """
 
 import argparse
-import contextlib
-import json
-import os
-import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
+import importlib.util
+import statistics
+import warnings
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import repeat
 
-from harness import results, workers
+import jax
+import optax
+from harness import contestants, results, workers
+from harness.private.in_jax import Model, model_of
+from harness.private.sizes import ON_CPUS, ON_GPUS, TINY, Examples, Sizes, examples
 
-BATCH, BOUND, RATE = 256, 1.0, 0.1
-TOLERANCE = 1e-4
-PLAIN, GHOST, PER_EXAMPLE = "reigen, plain", "reigen, ghost", "reigen, per example"
-PEERS = {"PyTorch, plain": "plain", "Opacus, hooks": "hooks", "Opacus, ghost": "ghost"}
-Block = Callable[[], tuple[list[float], list[float]]]
+import research
+from research.algorithms import DPSGD
+from research.base import Tree
+
+RATE = 1e-4
+BATCHES = 50
+"""The size of the data, in batches."""
+STEPS = 1000
+"""The length of the training for which the noise is chosen."""
+PRIVATE = DPSGD(epsilon=8.0, delta=1e-6)
+Step = Callable[[], object]
 
 
 def main() -> None:
     """Measures, prints a table and writes the result."""
-    options = parse()
-    before = results.provenance(threads=options.threads)
-    cpus = workers.choose_cpus(options.threads)
-    workers.confine(cpus)
-    os.environ.setdefault("JAX_PLATFORMS", "cpu")
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        problem = Path(folder, "problem.npz")
-        blocks, difference_of_ours = prepare_ours(problem, options)
-        parity, version = {PER_EXAMPLE: difference_of_ours}, None
-        if has_opacus(options.peers_python):
-            settings = json.dumps({"threads": options.threads, "bound": BOUND, "rate": RATE})
-            arguments = [str(problem), settings]
-            peer = stack.enter_context(
-                workers.Worker(
-                    "Opacus", "harness.private_opacus", arguments, cpus, python=options.peers_python
-                )
-            )
-            version = peer.call("version")
-            for name, kind in PEERS.items():
-                parity[name] = peer.call("parity", kind=kind)
-                blocks[name] = peer_block(peer, kind, options.steps)
-        else:
-            print("Opacus is not installed (see --peers-python), so it is left out")
-        for name, difference in parity.items():
-            print(f"{name}: differs from our step by {difference:.1e} of the largest update")
-            if not difference <= TOLERANCE:
-                raise SystemExit(
-                    f"{name} computes a different step: it may differ by {TOLERANCE:g}"
-                )
-        for block in blocks.values():
-            block()
-        timings = workers.interleave(blocks, options.rounds)
-
-    sides = {}
-    for name, timing in timings.items():
-        sides[name] = results.summary(timing)
-        for label, other in (("over_plain", PLAIN), ("over_ghost", GHOST)):
-            sides[name][label] = results.paired_ratio(timing.wall, timings[other].wall)
-            sides[name][f"cpu_{label}"] = results.paired_ratio(timing.cpu, timings[other].cpu)
-    report(sides)
-    result = {
-        "benchmark": "private_step",
-        "provenance": results.with_final_load(before),
-        "peers": version,
-        "parity": parity,
-        "batch": BATCH,
-        "rounds": options.rounds,
-        "steps_per_round": options.steps,
-        "sides": sides,
-    }
-    results.write(f"private_step_{options.threads}_threads", result, options)
-
-
-def has_opacus(python: str) -> bool:
-    """Returns whether this interpreter can import Opacus."""
-    return subprocess.run([python, "-c", "import opacus"], capture_output=True).returncode == 0
-
-
-def parse() -> argparse.Namespace:
-    """Returns the options of the command line."""
     parser = results.parser(__doc__)
-    parser.add_argument(
-        "--peers-python", default=sys.executable, help="Python interpreter with Opacus"
-    )
-    parser.add_argument("--threads", type=int, default=2, help="threads of each side (2)")
-    parser.add_argument("--rounds", type=int, default=9, help="blocks of each side (9)")
-    parser.add_argument("--steps", type=int, default=3, help="steps per block (3)")
-    parser.add_argument(
-        "--microbatch", type=int, default=32, help="examples that our side clips at once (32)"
-    )
+    parser.add_argument("--models", nargs="+", choices=ON_CPUS, default=[*ON_CPUS])
+    parser.add_argument("--rounds", type=int, default=5, help="blocks of each side (5)")
+    parser.add_argument("--steps", type=int, default=3, help="steps in a block (3)")
+    parser.add_argument("--estimate", action="store_true", help="estimate steps on an H200")
     options = parser.parse_args()
     if options.quick:
         options.rounds, options.steps = 2, 1
-    return options
+    contestants.require_torch("install it with pip")
+    workers.confine(workers.available_cpus()[-1:])
+    warnings.filterwarnings("ignore")  # Opacus warns of its hooks and of its generator
 
-
-def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, Block], float]:
-    """Returns our sides, and the difference between the updates of the two private ones.
-
-    Writes examples and parameters for the other sides to `problem`.
-    """
-    import jax
-    import numpy as np
-
-    from research.algorithms.private.engine.base import private_engine
-    from research.algorithms.private.engine.mechanism import Mechanism, PrivateEngine
-    from research.algorithms.programs import Programs
-    from research.algorithms.synchronous.synchronous import SynchronousEngine
-    from research.hosts.system.cpu import keep_freed_memory
-    from research.learner import Learner
-    from research.models import CNNConfig, Specification
-    from research.optimizers import SGD
-    from research.parallel.spmd.mesh import MeshConfig
-    from research.privacy import Event
-    from research.privacy.keys import SimulatedKeys
-
-    keep_freed_memory()
-    mesh = MeshConfig(data=1).build(jax.devices()[:1])
-    optimizer = SGD(learning_rate=RATE, schedule="constant", clip=None)
-    schedule = optimizer.learning_rate_schedule(1)
-    single = Learner(
-        CNNConfig("mcmahan"), Specification((28, 28, 1), 10), optimizer.build(1), schedule, mesh
-    )
-
-    def private(norm_method: Any, noise: float) -> PrivateEngine:
-        mechanism = Mechanism(Event(noise, 0.1), BATCH, BOUND, SimulatedKeys(0))
-        return private_engine(single, mechanism, BATCH // options.microbatch, norm_method)
-
-    generator = np.random.default_rng(0)
-    rows = {
-        "inputs": generator.normal(size=(BATCH, 28, 28, 1)).astype(np.float32),
-        "targets": generator.integers(10, size=BATCH, dtype=np.int32),
-    }
-    weighted = rows | {"weights": np.ones(BATCH, np.float32)}
-
-    def after_a_step(engine: Any, batch: Any) -> dict[str, Any]:
-        programs = Programs(engine)
-        with jax.set_mesh(mesh):
-            state = programs.step(programs.init(), batch | engine.extra_inputs(0))[0]
-        return dotted(jax.device_get(state.parameters))
-
-    ghost, per_example = (
-        after_a_step(private(method, 0.0), weighted) for method in ("ghost", "per_example")
-    )
-    with jax.set_mesh(mesh):
-        start = dotted(jax.device_get(single.init().parameters))
-    plain = after_a_step(SynchronousEngine(single), rows)
-    np.savez(
-        problem,
-        **rows,
-        **start,
-        **{f"plain.{name}": array for name, array in plain.items()},
-        **{f"private.{name}": array for name, array in ghost.items()},
-    )
-
-    def distance(a: dict[str, Any], b: dict[str, Any]) -> float:
-        return float(np.max([np.abs(a[name] - b[name]).max() for name in a]))
-
-    difference = distance(ghost, per_example) / distance(start, ghost)
-
-    def block(engine: Any, batch: Any) -> Block:
-        programs = Programs(engine)
-        with jax.set_mesh(mesh):
-            on_device = jax.device_put(batch)
-            state = programs.init()
-
-        def run() -> tuple[list[float], list[float]]:
-            nonlocal state
-            wall, cpu = [], []
-            for _ in range(options.steps):
-                began, began_cpu = time.perf_counter(), time.process_time()
-                with jax.set_mesh(mesh):
-                    state, metrics = programs.step(state, on_device | engine.extra_inputs(0))
-                    jax.block_until_ready(metrics)
-                wall.append(time.perf_counter() - began)
-                cpu.append(time.process_time() - began_cpu)
-            return wall, cpu
-
-        return run
-
-    blocks = {
-        PLAIN: block(SynchronousEngine(single), rows),
-        GHOST: block(private("ghost", 1.0), weighted),
-        PER_EXAMPLE: block(private("per_example", 1.0), weighted),
-    }
-    return blocks, difference
-
-
-def dotted(tree: Any) -> dict[str, Any]:
-    """Returns parameters by names such as `layer.kernel`."""
-    return {
-        f"{layer}.{name}": array for layer, part in tree.items() for name, array in part.items()
-    }
-
-
-def peer_block(peer: workers.Worker, kind: str, steps: int) -> Block:
-    """Returns a function that measures a block of another side."""
-
-    def run() -> tuple[list[float], list[float]]:
-        wall, cpu = peer.call("run", kind=kind, steps=steps)
-        return wall, cpu
-
-    return run
-
-
-def report(sides: dict[str, Any]) -> None:
-    """Prints the table."""
-    rows = []
-    for name, side in sides.items():
-        wall = side["seconds"]
-        cells = [f"{1e3 * wall[part]:.0f}" for part in ("median", "quarter", "three_quarters")]
-        cells.append(f"{1e3 * side['cpu_seconds']['median']:.0f}")
-        for ratio in ("over_plain", "cpu_over_plain", "over_ghost", "cpu_over_ghost"):
-            cells.append(f"{side[ratio]['median']:.2f}")
-        rows.append([name, *cells])
-    header = [
-        "ms per step",
-        "median",
-        "25 %",
-        "75 %",
-        "CPU",
-        "/ plain",
-        "(CPU)",
-        "/ ghost",
-        "(CPU)",
+    before = results.provenance(threads=1)
+    compare = estimate if options.estimate else measure
+    measured = {name: compare(name, options) for name in options.models}
+    ratios = [*next(iter(measured.values()))["ratios"]]
+    rows = [
+        [name, *(f"{each['ratios'][ratio]['median']:.2f}" for ratio in ratios)]
+        for name, each in measured.items()
     ]
-    results.table(header, rows)
-    print(results.goal("ghost over the plain step", sides[GHOST]["over_plain"]["median"], 2.0))
-    peers = [side["over_ghost"]["median"] for name, side in sides.items() if "Opacus" in name]
+    results.table(["model", *ratios], rows)
+    result = {"benchmark": "private_step", "provenance": results.with_final_load(before)}
+    file = "private_step_on_h200" if options.estimate else "private_step_1_thread"
+    results.write(file, result | {"models": measured}, options)
+
+
+def measure(name: str, options: argparse.Namespace) -> dict[str, Tree]:
+    """Returns the times of all sides for one model, and their ratios."""
+    sizes = TINY if options.quick else ON_CPUS[name]
+    data = examples(name, sizes, BATCHES * sizes.batch)
+    batch = Examples(*(array[: sizes.batch] for array in data))
+    model = model_of(name, sizes, batch.inputs)
+    peers = dict(opacus_steps(name, sizes, batch, model))
+    steps = {
+        "step": OwnStep(model, batch),
+        "private step": OwnStep(model, batch, data),
+        "run": step_of_run(model, data, batch=sizes.batch),
+        "private run": step_of_run(model, data, batch=sizes.batch, algorithm=PRIVATE),
+        **peers,
+    }
+    for step in steps.values():
+        workers.timed(step, 2)
+    blocks = {side: partial(mean_times, step, options.steps) for side, step in steps.items()}
+    timings = workers.interleave(blocks, options.rounds)
+    sides = {side: results.summary(timing) for side, timing in timings.items()}
+
+    pairs = {"step": ("private step", "step"), "run": ("private run", "run")}
     if peers:
-        print(results.goal("ghost over the faster Opacus", 1 / min(peers), 1.0))
+        fastest = min(peers, key=lambda side: sides[side]["cpu_seconds"]["median"])
+        pairs["speed beside Opacus"] = fastest, "private step"
+    ratios = {
+        ratio: results.paired_ratio(timings[above].cpu, timings[below].cpu)
+        for ratio, (above, below) in pairs.items()
+    }
+    times = (f"{side} {1e3 * each['cpu_seconds']['median']:.0f} ms" for side, each in sides.items())
+    print(f"{name}: {', '.join(times)}", flush=True)
+    return {"sizes": sizes._asdict(), "sides": sides, "ratios": ratios}
+
+
+def estimate(name: str, options: argparse.Namespace) -> dict[str, Tree]:
+    """Returns the estimated time and memory of both steps on an H200, and their ratios."""
+    sizes = TINY if options.quick else ON_GPUS[name]
+    data = examples(name, sizes, BATCHES * sizes.batch)
+    batch = Examples(*(array[: sizes.batch] for array in data))
+    model = model_of(name, sizes, batch.inputs)
+    sides = {}
+    for side, source in ("step", None), ("private step", data):
+        step = OwnStep(model, batch, source, dtype="bfloat16")
+        found = research.inspect(step.jitted, *step.arguments(), topology="h200:1")
+        sides[side] = {"time": found.time.total, "memory": found.memory.total}
+        print(f"{name}, {side}: {1e3 * found.time.total:.1f} ms, {found.memory.total / 1e9:.1f} GB")
+    plain, private = sides.values()
+    ratios = {cost: {"median": private[cost] / plain[cost]} for cost in plain}
+    return {"sizes": sizes._asdict(), "sides": sides, "ratios": ratios}
+
+
+def mean_times(step: Step, count: int) -> tuple[list[float], list[float]]:
+    """Returns the mean wall time and the mean CPU time of so many steps."""
+    wall, cpu = workers.timed(step, count)
+    return [statistics.mean(wall)], [statistics.mean(cpu)]
+
+
+def loss_of(model: Model) -> Callable[..., jax.Array]:
+    """Returns the mean cross entropy of a `model`."""
+
+    def loss(weights: Tree, batch: tuple[jax.Array, jax.Array], frozen: Tree = None) -> jax.Array:
+        inputs, labels = batch
+        logits = model.logits(weights, inputs, frozen)
+        return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+
+    return loss
+
+
+class OwnStep:
+    """A step of `research.jit` with its state. It is private if it has `data` to draw from."""
+
+    def __init__(self, model: Model, batch: Examples, data: Examples | None = None, **options: str):
+        optimizer = optax.adam(RATE)
+
+        def create() -> Tree:
+            weights = model.create()
+            return [weights, optimizer.init(weights)]
+
+        def update(state: Tree, batch: Examples, frozen: Tree) -> tuple[Tree, jax.Array]:
+            weights, moments = state
+            loss, gradients = research.value_and_grad(loss_of(model))(weights, batch, frozen)
+            updates, moments = optimizer.update(gradients, moments)
+            return [optax.apply_updates(weights, updates), moments], loss
+
+        self._frozen = model.frozen
+        if data is None:
+            self.jitted = research.jit(update, donate_argnums=0, **options)
+            self._state = create()
+            self._batches = repeat(batch)
+        else:
+            self.jitted = research.jit(update, donate_argnums=0, algorithm=PRIVATE, **options)
+            self._state = self.jitted.init(create, batch, model.frozen)
+            self._batches = self.jitted.batches(self._state, data, steps=STEPS, public_weights=True)
+
+    def arguments(self) -> tuple[Tree, ...]:
+        """Returns those of the next call."""
+        return self._state, next(self._batches), self._frozen
+
+    def __call__(self) -> None:
+        self._state, _ = jax.block_until_ready(self.jitted(*self.arguments()))
+
+
+def step_of_run(model: Model, data: Examples, **settings: object) -> Step:
+    """Returns a step of a run with these `settings`."""
+    experiment = research.Experiment.from_loss(
+        loss_of(model), model.create(), tuple(data), frozen=model.frozen, steps=STEPS, **settings
+    )
+    experiment = experiment.replace({"run.public_weights": "algorithm" in settings})
+    return research.Stepper(experiment, optimizer=optax.adam(RATE)).step
+
+
+def opacus_steps(
+    name: str, sizes: Sizes, batch: Examples, model: Model
+) -> Iterator[tuple[str, Step]]:
+    """Yields the step of each mode of Opacus, if it is installed."""
+    from harness.private import in_torch
+
+    if importlib.util.find_spec("opacus") is None:
+        print("Opacus is not installed, so it is left out")
+        return
+    size = optax.tree.size(jax.eval_shape(model.create))
+    for mode in "hooks", "ghost":
+        module = in_torch.MODULES[name](sizes)
+        if in_torch.num_trained(module) != size:
+            raise SystemExit(f"{name} has {size} weights, but {in_torch.num_trained(module)} there")
+        # The gradients of all examples for all tables would need 40 GB.
+        if mode == "ghost" or name != "recommender":
+            yield f"Opacus, {mode}", in_torch.opacus_step(module, batch, mode, RATE)
 
 
 if __name__ == "__main__":

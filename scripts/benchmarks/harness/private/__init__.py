@@ -1,0 +1,1 @@
+"""The six models of `private_step.py`."""
