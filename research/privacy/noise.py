@@ -64,6 +64,8 @@ KEY_WORDS, BLOCK_WORDS = 8, 16
 CONSTANTS = np.frombuffer(b"expand 32-byte k", "<u4")
 COLUMNS = tuple((i, i + 4, i + 8, i + 12) for i in range(4))
 DIAGONALS = ((0, 5, 10, 15), (1, 6, 11, 12), (2, 7, 8, 13), (3, 4, 9, 14))
+MANY_BLOCKS = 2**21
+"""Number of blocks from which a GPU's time for them matters more than their compilation."""
 
 
 def key_words(key: bytes) -> np.ndarray:
@@ -90,8 +92,9 @@ def blocks(key: jax.Array, counters: jax.Array, nonces: tuple[jax.Array | int, .
                 state[b] = _rotate(state[b] ^ state[c], rotation_of_b)
         return tuple(state)
 
-    # A loop, because the compiler needs minutes for all 20 rounds in one piece.
-    end = jax.lax.fori_loop(0, 10, double_round, start)
+    # Each turn goes through the memory, but all 20 rounds in one piece take long to compile.
+    is_large = platform() == "gpu" and len(counters) >= MANY_BLOCKS
+    end = jax.lax.fori_loop(0, 10, double_round, start, unroll=5 if is_large else 1)
     return jnp.stack([a + b for a, b in zip(start, end, strict=True)])
 
 
