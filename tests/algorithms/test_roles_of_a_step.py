@@ -145,6 +145,20 @@ def test_any_formula_of_the_outputs_is_that_of_the_whole_batch():
     assert_close(step(state, X)[1:], function(W, X)[1:])
 
 
+def test_a_formula_of_a_loss_after_an_update_is_that_of_the_whole_batch():
+    def function(w, x, returns_loss=True):
+        w = descend(w, x)
+        later, gradient = research.value_and_grad(loss)(w, x)
+        return w - 0.1 * gradient, jnp.exp(later), later if returns_loss else None
+
+    x = X * np.linspace(0.1, 2, len(X), dtype=np.float32)[:, None]
+    step, state = started(function, lambda: jnp.zeros((8, 8)), x)
+    _, perplexity, later = step(state, x)
+    assert perplexity == pytest.approx(np.exp(later), rel=1e-5)
+    with pytest.raises(UserError, match="is no sum, mean or extreme"):
+        started(lambda w, x: function(w, x, False), lambda: jnp.zeros((8, 8)), x)
+
+
 def test_a_result_that_the_replicas_cannot_combine_is_refused():
     def function(w, x):
         return descend(w, x), {"spread": jax.jit(lambda w, x: (x @ w).std())(w, x)}

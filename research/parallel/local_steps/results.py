@@ -108,9 +108,11 @@ class Results:
             value = self._value(atom, self._found.outputs[number], axes)
 
         if reads_gradient and (not reads_batch or value.statistic.kind is Kind.UNKNOWN):
-            if shape_of(atom).dtype != jnp.bool:
+            if shape_of(atom).dtype == jnp.bool:
+                return _Value(atom, Statistic(_kind_of_flag(flow.program, atom) or Kind.UNKNOWN))
+            # A loss after an update follows a gradient, but its formulas are those of any loss.
+            if not reads_batch or flow.direct_sources[number] & (batch | flow.gradient):
                 return _Value(atom, MEAN)
-            return _Value(atom, Statistic(_kind_of_flag(flow.program, atom) or Kind.UNKNOWN))
         if value.statistic.kind is not Kind.UNKNOWN:
             return value
         if not reads_batch:
@@ -147,7 +149,7 @@ class Results:
                     "is a gradient by the examples, whose scale differs in a part of the batch: "
                     "compute it outside of the step, or let the loss be a sum",
                 )
-            if output.statistic.kind is Kind.UNKNOWN:  # `_output` gives all numbers a mean
+            if output.statistic.kind is Kind.UNKNOWN and shape_of(output.atom).dtype == jnp.bool:
                 raise self._refusal(
                     position,
                     "tests a gradient, of which each replica or client has its own: return the "
@@ -229,12 +231,14 @@ class Results:
         ingredients = {}
         for position, output in enumerate(self._outputs):
             waiting = variables([output.atom]) if output.statistic.kind is Kind.UNKNOWN else []
+            # The program of the ingredients has no gradients.
+            follows_update = self._whole.sources[self._numbers[position]] & self._whole.gradient
             for variable in waiting:  # the list grows
                 if variable in seen:
                     continue
                 seen.add(variable)
                 value = _Value(variable, UNKNOWN)
-                if variable in paired:
+                if variable in paired and not follows_update:
                     statistic, twin = paired[variable]
                     value = self._value(variable, statistic, row_axes(variable, twin))
                 if value.statistic.kind is not Kind.UNKNOWN:
