@@ -123,12 +123,13 @@ class BatchingStep(AlgorithmStep):
         """Returns the names of the arrays whose origin ε does not cover, as a run finds them."""
         local = self._first
         (create, *_), _ = self._init_call
+        size = len(local.state_shapes)
+        paths = ["/".join(map(str, array.path)) for array in local.roles.arrays[:size]]
         programs = [
-            Program("`create`", lambda: make_jaxpr(self._create)()),
+            Program("`create`", lambda: make_jaxpr(self._create)(), paths),
             Program("the step", lambda: self._as_written((), {}).program),
         ]
         names = [x.name for x in origins_in_programs(programs, [create, self._step._function])]
-        size = len(local.state_shapes)
         for number, array in enumerate(local.roles.arrays[size:]):
             is_data_or_key = number in local.batch_axes or number + size in local.roles.keys
             if array.shape and not is_data_or_key:

@@ -11,19 +11,23 @@ that its shape and a setting decide, such as a range or a causal mask.
 
 import inspect
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import NamedTuple
+from zlib import crc32
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.extend.core import Jaxpr, Literal
+from jax.extend.core import Jaxpr, Literal, Var
 
 from research.base.user_code.closures import Array, values_in_reach
 from research.data.arrays import InMemory
 from research.errors import UserError
 from research.models.wrapping.concrete_values import NeedsValues
+from research.parallel.dimensions.rules import Atom
+from research.parallel.jaxprs.graph import follow_sources
 from research.parallel.jaxprs.rewriting import caller_of, equations_of
 from research.privacy.origins import PUBLIC_WEIGHTS, Origin
 
@@ -40,6 +44,8 @@ class Program(NamedTuple):
     place: str
     """The name by which a verdict refers to this program."""
     trace: Callable[[], Jaxpr]
+    results: Sequence[str] = ()
+    """The names of its results. An array without a variable gets that of the first it reaches."""
 
 
 def origins_in_programs(
@@ -50,7 +56,8 @@ def origins_in_programs(
     variables = list(_arrays_in_reach(code))
     origins: list[Origin] = []
     constants: list[tuple[str, Array]] = []
-    for place, trace in programs:
+    in_results: dict[Hashable, str] = {}
+    for place, trace, results in programs:
         try:
             program = trace()
         except NeedsValues:  # NumPy has computed a part of it, from whatever source
@@ -60,27 +67,34 @@ def origins_in_programs(
             # A run may train without this program. If it needs it, its step reports the error.
             origins.append(_unknown(f"{place}, whose trace fails with {type(error).__name__}"))
             continue
+        if results:
+            in_results |= _names_by_result(program, results)
         for array in constants_of(program):
             if not (_looks_like_setting(array) or _is_plain(array)):
                 constants.append((place, array))
         if _has_callback(program):
             origins.append(_unknown(f"a callback in {place}"))
     known = [np.array(MUON_COEFFICIENTS), *of_libraries()] if constants else []
+    labels = _Labels()
     for place, array in constants:
         if not any(_has_values_of(array, each) for each in known):
             names = (name for name, variable in variables if _has_values_of(array, variable))
-            origins.append(_unknown_array(next(names, ""), array, place))
+            name = next(names, "") or in_results.get(_content(array), "")
+            origins.append(_unknown(f"{labels.of(name, array)} in {place}"))
     for name, array in variables:
         is_found = any(_has_values_of(constant, array) for _, constant in constants)
         if _may_be_hidden(array) and not (is_found or _is_plain(array)):
-            origins.append(_unknown(f"the array `{name}` in your code"))
+            origins.append(_unknown(f"{labels.of(name, array)} in your code"))
     return list(dict.fromkeys(origins))
 
 
 def origins_in_reach(code: object, place: str) -> list[Origin]:
     """Returns the origins of the arrays that some `code` without a traced program refers to."""
     variables = _arrays_in_reach(code)
-    return [_unknown_array(name, x, place) for name, x in variables if not _is_plain(x)]
+    labels = _Labels()
+    return [
+        _unknown(f"{labels.of(name, x)} in {place}") for name, x in variables if not _is_plain(x)
+    ]
 
 
 def _arrays_in_reach(code: object) -> Iterator[tuple[str, Array]]:
@@ -91,10 +105,37 @@ def _arrays_in_reach(code: object) -> Iterator[tuple[str, Array]]:
     return values_in_reach(code, Array, opened)
 
 
-def _unknown_array(name: str, array: Array, place: str) -> Origin:
-    if name:
-        return _unknown(f"the array `{name}` in {place}")
-    return _unknown(f"an array {array.dtype}[{'×'.join(map(str, array.shape))}] in {place}")
+class _Labels:
+    """Numbers different arrays of one name or shape, so that a waiver for one covers no other."""
+
+    def __init__(self) -> None:
+        self._numbers: dict[str, dict[Hashable, int]] = defaultdict(dict)
+
+    def of(self, name: str, array: Array) -> str:
+        label = name or f"{array.dtype}[{'×'.join(map(str, array.shape))}]"
+        numbers = self._numbers[label]
+        number = numbers.setdefault(_content(array), len(numbers) + 1)
+        label += f" ({number})" if number > 1 else ""
+        return f"the array `{label}`" if name else f"an array {label}"
+
+
+def _content(array: Array) -> Hashable:
+    """Returns what tells an array from others."""
+    return (array.shape, crc32(np.asarray(array).tobytes())) if _is_readable(array) else id(array)
+
+
+def _names_by_result(program: Jaxpr, results: Sequence[str]) -> dict[Hashable, str]:
+    """Returns the name of the first result that each constant reaches, by its `_content`."""
+    values = dict(zip(program.constvars, program.consts, strict=False))
+
+    def of_constant(atom: Atom) -> frozenset[Hashable]:
+        return frozenset([atom] if isinstance(atom, Var) and atom in values else [])
+
+    reached = follow_sources(program, [], frozenset(), of_constant=of_constant)
+    names: dict[Hashable, str] = {}
+    for name, constants in zip(results, reached, strict=True):
+        names = dict.fromkeys(constants, name) | names
+    return {_content(values[atom][...]): names[atom] for atom in values if atom in names}
 
 
 def _unknown(name: str) -> Origin:

@@ -1,8 +1,10 @@
 """`research.jit(algorithm=DPSGD(...))` clips, adds noise, counts ε, and refuses every leak."""
 
 import ast
+import json
 import re
 import shutil
+from functools import partial
 
 import equinox as eqx
 import jax
@@ -10,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 
 import research
 from research.algorithms import DPFTRL, DPSGD
@@ -283,6 +286,45 @@ def test_an_array_of_unknown_origin_needs_a_declaration(function, create, others
     assert step.metrics(state)["epsilon_holds"] == 0
     step.batches(state, DATA, steps=1, public_weights=True)
     assert "epsilon_holds" not in step.metrics(state)
+
+
+@pytest.mark.parametrize("place", ["create", "step"])
+def test_a_waiver_covers_no_second_array_of_the_same_shape(place):
+    def table(phase):
+        return np.sin(np.arange(8, dtype=np.float32) + phase)
+
+    def batches(phases, waiver):
+        def create():
+            return {"w": jnp.zeros(8)} | {f"t{n}": table(n) for n in phases if place == "create"}
+
+        def function(state, x):
+            scale = sum(jnp.asarray(state.get(f"t{n}", table(n))) for n in phases)
+            gradient = research.grad(lambda w: ((x * scale * w - 1) ** 2).mean())(state["w"])
+            return state | {"w": state["w"] - gradient}
+
+        step = research.jit(function, algorithm=DPSGD(noise_multiplier=2.0), mesh={"data": 1})
+        step.batches(step.init(create, DATA[:8]), DATA, steps=1, public_weights=waiver)
+
+    waiver = ["t0" if place == "create" else "an array float32[8] in the step"]
+    batches([0], waiver)
+    with pytest.raises(UserError, match="t1" if place == "create" else r"\(2\)"):
+        batches([0, 1], waiver)
+
+
+def test_a_refused_shortcut_counts_its_examples_once(tmp_path):
+    def function(model, x):
+        gradients = research.grad(lambda model: (model(x) ** 2).mean())(model)
+        model.kernel[...] -= gradients["kernel"][...]
+
+    step = research.jit(function, algorithm=DPSGD(noise_multiplier=2.0), mesh={"data": 1})
+    with research.open_run(tmp_path, steps=3, log_every=1, tensorboard=False) as run:
+        create = partial(step.init, lambda: nnx.Linear(8, 1, rngs=nnx.Rngs(0)), DATA[:8])
+        model = run.restore_or(create)
+        for _, batch in zip(run, step.batches(model, DATA, steps=3), strict=False):
+            step(model, batch)
+            run.record(model)
+    lines = (tmp_path / "metrics.jsonl").read_text().splitlines()
+    assert [json.loads(line)["examples"] for line in lines] == [8, 16, 24]
 
 
 def test_a_waiver_covers_only_the_arrays_that_it_names():

@@ -51,6 +51,7 @@ from research.base.step_calls import SecretInputs
 from research.data import PoissonBatches, Source
 from research.data.user_examples import ArrayExamples, digest_of
 from research.errors import BudgetReached, RunError, UserError, in_one_line, place_of_error
+from research.hosts.group.log import inform
 from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Sums
 from research.losses import Totals
@@ -199,6 +200,10 @@ class PrivateStep(BatchingStep):
         mechanism = self._mechanism
 
         event = mechanism.event
+        inform(
+            f"{self._method} has a noise multiplier of {event.noise_multiplier:.4g}, and samples "
+            f"{mechanism.expected:.0f} of {len(source):,} examples on average"
+        )
         account = Account(algorithm.budget, event, lambda own: own.ledger, _with_ledger)
         first = int(own.step)
         with spelled_as_arguments():

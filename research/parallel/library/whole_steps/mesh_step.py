@@ -217,6 +217,8 @@ class MeshStep:
         self._shortcuts = Shortcuts[_Prepared](self.hidden, self._copies)
         self._has_static_results = False
         self._calls_python = False
+        self._is_announced = False
+        """Whether the listeners know of a call whose shortcut JAX has then refused."""
         self.last_plan: StepPlan | None = None
         """The plan of the last call that has taken a shortcut."""
         self._slow_batches: dict[Hashable, str] = {}
@@ -253,6 +255,7 @@ class MeshStep:
             returned = dispatch.if_known(*call)
         if returned is None:
             self._shortcuts.pause()
+            self._is_announced = True
             return None
         local_arguments.skip()
         self._num_calls += 1
@@ -260,6 +263,9 @@ class MeshStep:
         return Returned(restore_static(returned.result)) if self._has_static_results else returned
 
     def _announce(self, call: Call, prepared: _Prepared) -> None:
+        if self._is_announced:
+            self._is_announced = False
+            return
         mesh = prepared.plan.mesh
         _warn_of_clash(mesh)
         rows = prepared.plan.shardings.rows
