@@ -100,7 +100,8 @@ class _Interpreter:
             return [each._replace(array=x) for each, x in zip(operands, arrays, strict=True)]
         if name == "broadcast_in_dim" and operands[0].is_zero:
             return [_Value(arrays[0], is_zero=True)]
-        if not (name in RULES and are_wanted[0] and _is_real(equation.outvars[0])):
+        is_empty = any(0 in shape(atom) for atom in (*equation.invars, *equation.outvars))
+        if is_empty or not (name in RULES and are_wanted[0] and _is_real(equation.outvars[0])):
             return [*map(_Value, arrays)]
 
         [array] = arrays
@@ -279,7 +280,7 @@ def _of_reshape(equation: JaxprEqn, operand: _Value) -> Factored | None:
 def _sizes_of_factor(old: Shape, of_factor: Shape, new: Shape) -> Shape | None:
     """Returns the sizes of a factor after its weight has changed from the `old` shape to the `new`
     one. Returns None if a new axis joins an axis that the factor has with one that it lacks."""
-    if math.prod(old) != math.prod(new) or 0 in old:
+    if math.prod(old) != math.prod(new):
         return None
     runs: list[tuple[int, bool]] = []  # neighboring axes that the factor has, or that it lacks
     for size, own in zip(old, of_factor, strict=True):

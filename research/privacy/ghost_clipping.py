@@ -31,6 +31,8 @@ WORK_PER_ENTRY = 128
 gradient, and reads it for the norm and for the sum."""
 ROUNDING = 2.0**-24
 """Relative error of one operation in float32."""
+TINY = 2.0**-126
+"""The smallest product that float32 does not round to 0."""
 FEW_POSITIONS = 8
 """Number of positions up to which the factors are made orthogonal. Pairs of similar inputs and
 finite differences have so few, and their terms nearly cancel each other."""
@@ -93,8 +95,10 @@ class Product:
 
         def without_direction(position: jax.Array, product: Product) -> Product:
             direction = product.left[position][None]
-            length = jnp.maximum(inner(direction**2), jnp.finfo(jnp.float32).tiny)
-            shares = jnp.where(positions > position, inner(product.left * direction) / length, 0)
+            length = inner(direction**2)
+            # The others must not move into a direction whose squares underflow.
+            moves = (positions > position) & (length > TINY**0.5)
+            shares = jnp.where(moves, inner(product.left * direction) / length, 0)
             right = product.right.at[position].add(jnp.sum(shares * product.right, axis=0))
             return Product(product.left - shares * direction, right)
 
@@ -152,10 +156,15 @@ class Factored:
         each other, since a Gram form then subtracts large numbers."""
         terms = []  # each is [groups, positions, positions]
         features = 0
+        underflow: jax.Array | float = 0.0
         if self.product is not None:
             x, delta = self.product.matrices()
-            terms.append(_gram(x) * _gram(delta))
+            grams = _gram(x), _gram(delta)
+            terms.append(grams[0] * grams[1])
             features += x.shape[-1] + delta.shape[-1]
+            # A huge factor can multiply what the Gram matrix of a tiny one has lost.
+            squares = sum(jnp.trace(gram, axis1=-2, axis2=-1).sum() for gram in grams)
+            underflow = TINY * features * len(x) * squares
         if self.lookup is not None:
             rows = self.lookup.rows
             values = self.lookup.values.reshape(len(rows), -1)
@@ -167,7 +176,7 @@ class Factored:
         size = jnp.stack([jnp.abs(each).sum() for each in terms]).sum()
         # If all features are equal, each addition rounds in the same direction, by a quarter of
         # `ROUNDING` on average. Only the part of the terms that cancels can multiply that error.
-        error = ROUNDING * (8 + features / 4) * (size - jnp.abs(total))
+        error = ROUNDING * (8 + features / 4) * (size - jnp.abs(total)) + underflow
         return Norms(jnp.maximum(total - error, 0), jnp.abs(total) + error)
 
     def weighted_sum(self, factors: jax.Array) -> jax.Array:

@@ -139,6 +139,28 @@ def test_the_bound_holds_for_wide_inputs_whose_sums_round_one_way(width, positio
     assert norms.max() <= 1 + width * 2**-26  # the same error as in the norm of a stored gradient
 
 
+def test_a_confident_position_leaves_the_bound_intact():
+    """Its gradient is so small that its square underflows."""
+    sizes = np.geomspace(1e-24, 1e-15, 200)[:, None, None] ** np.array([[1], [0]])
+    tiny = np.float32(sizes * RANDOM.normal(size=(200, 2, 4)))
+    usual = np.float32(RANDOM.normal(size=(200, 2, 4)))
+    for norms in clipped_norms(tiny, usual), clipped_norms(usual, tiny):
+        np.testing.assert_allclose(norms, 1, rtol=1e-4)
+
+
+def test_the_bound_holds_if_a_tiny_factor_meets_a_huge_one():
+    x = np.full((1, 1, 1024), 1e-19, "f4")
+    assert clipped_norms(x, np.full((1, 1, 2), 1e19, "f4")).max() <= 1 + 1e-5
+
+
+def test_an_empty_weight_has_no_factors():
+    def loss(w, x, t):
+        return jnp.sin(x[:, :0] @ w).sum()
+
+    _, norms, total, _ = both_ways(loss, np.zeros((0, 4), "f4"), FEATURES, TOKENS)
+    assert total.shape == (0, 4) and not norms.any()
+
+
 def test_examples_whose_norms_are_lost_end_the_training_with_a_fix_that_works():
     def function(w, x):
         gaps = lambda w: (x[:, 0] @ w - x[:, 1] @ w).sum((1, 2)).mean()  # noqa: E731
