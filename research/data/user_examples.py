@@ -281,7 +281,7 @@ def collect(value: Any, where: str) -> Any:
             f"{where} is a {type(value).__name__}, but must be arrays, or a sequence of examples "
             "with `__len__` and `__getitem__`"
         )
-    examples = SequenceExamples(list(value), where)
+    examples = SequenceExamples(value if isinstance(value, list) else [*map(copied, value)], where)
     return examples.rows(np.arange(len(examples)))
 
 
@@ -292,7 +292,8 @@ def checked_example(read: Callable[[], Any], where: str) -> Example:
     """
     try:
         example = to_example(retried(read), where)  # in targets, palette indexes are classes
-        example = map_arrays(np.asarray, example | {"inputs": _with_colors(example["inputs"])})
+        # The arrays are copied, since a sequence may fill one buffer for all its examples.
+        example = map_arrays(np.array, example | {"inputs": _with_colors(example["inputs"])})
     except UserError:
         raise
     except Exception as error:
@@ -438,7 +439,7 @@ class Preparation:
         function = self.evaluation_transform if settings.seed is None else self.transform
         if function is None:
             return example
-        if (result := function(_copied(example), settings.generator(index))) is None:
+        if (result := function(copied(example), settings.generator(index))) is None:
             raise UserError(f"the transform returns None for example {index}: return the example")
         return result
 
@@ -561,13 +562,13 @@ def _with_colors(inputs: Any) -> Any:
     return inputs.convert("RGB") if has_palette else inputs
 
 
-def _copied(example: Any) -> Any:
+def copied(example: Any) -> Any:
     """Returns an example that a transform may change, without changing the user's data."""
     if isinstance(example, Mapping):
-        return {name: _copied(part) for name, part in example.items()}
+        return {name: copied(part) for name, part in example.items()}
     if type(example) in (tuple, list):
         is_flat = not example or (isinstance(example[0], int | float) and len(example) > 2)
-        return type(example)(example if is_flat else map(_copied, example))
+        return type(example)(example if is_flat else map(copied, example))
     if isinstance(example, np.ndarray) or is_image(example):
         return example.copy()
     return example.clone() if hasattr(example, "clone") else example

@@ -402,6 +402,34 @@ def train_on_pairs():
     return train
 
 
+class OneBuffer:
+    """Returns all its rows in the same array, and is lazy like one of HDF5."""
+
+    def __init__(self):
+        self.buffer = np.zeros(8, np.float32)
+
+    def __len__(self):
+        return len(DATA)
+
+    def __getitem__(self, index):
+        self.buffer[:] = DATA[index]
+        return self.buffer
+
+    def __array__(self, *_, **__):
+        raise MemoryError
+
+
+def test_each_form_of_a_source_gives_the_samples_of_its_arrays():
+    step = research.jit(descend, algorithm=DPSGD(noise_multiplier=2.0, seed=0), mesh={"data": 1})
+    state = step.init(random_weights, DATA[:8])
+
+    def sample(data):
+        return next(step.batches(state, data, steps=1, accept="simulated-privacy"))._draw()
+
+    for source in OneBuffer(), [*np.array(DATA)]:
+        assert_close(sample(source), sample(DATA), tolerance=0)
+
+
 @pytest.mark.exhaustive
 def test_a_source_is_read_only_where_it_is_sampled(train_on_pairs):
     def noisy(example, generator):

@@ -12,6 +12,7 @@ from research.data.dataset import Dataset, LabeledArrays
 from research.data.loading import check_splits
 from research.data.own_dataset import own_dataset
 from research.data.schema import Schema
+from research.data.user_examples import SequenceExamples, collect
 from research.errors import UserError
 from research.models.specification import ArrayType
 
@@ -239,3 +240,19 @@ def test_augmented_examples_keep_their_private_split_and_units():
         return set(data.units.hashes.tolist())
 
     assert units(X) == units(X) and len(units(X) ^ units(X[:-1])) <= 1
+
+
+def test_examples_that_share_one_buffer_stay_apart():
+    buffer = np.zeros(2, np.float32)
+
+    class Filling:
+        def __len__(self):
+            return 3
+
+        def __getitem__(self, index):
+            buffer[:] = range(3)[index]
+            return buffer, 0
+
+    from_sequence = SequenceExamples(Filling(), "train").rows(np.arange(3))
+    for examples in from_sequence, collect(iter(Filling()), "train"):
+        assert examples["inputs"][:, 0].tolist() == [0, 1, 2]

@@ -9,6 +9,7 @@ import numpy as np
 from research.base import Tree
 from research.data import PoissonBatches
 from research.data.source import RowSource, current, failure
+from research.data.user_examples import copied
 from research.errors import RunError
 from research.learner import Batch
 
@@ -16,10 +17,16 @@ Transform = Callable[[Tree, np.random.Generator], Tree]
 """`transform(example, generator)` returns the changed example."""
 
 
-def is_source(data: Tree) -> bool:
-    """Returns whether `data` must be read example by example, as a PyTorch `Dataset` is."""
-    is_leaf = jax.tree_util.treedef_is_leaf(jax.tree.structure(data))
-    return is_leaf and hasattr(data, "__getitem__") and not hasattr(data, "__array__")
+def is_source(data: Tree, num_arrays: int) -> bool:
+    """Returns whether `data` must be read example by example, as a PyTorch `Dataset` is. A batch
+    has so many arrays."""
+    structure = jax.tree.structure(data)
+    if isinstance(data, list):
+        return structure.num_leaves > num_arrays
+    # An array of HDF5 or Zarr has neither, and may not fit the memory.
+    is_in_memory = hasattr(data, "__dlpack__") or hasattr(data, "to_numpy")
+    is_leaf = jax.tree_util.treedef_is_leaf(structure)
+    return is_leaf and hasattr(data, "__getitem__") and not is_in_memory
 
 
 class IndexedExamples(RowSource):
@@ -54,10 +61,11 @@ class IndexedExamples(RowSource):
         try:
             example = self._source[index]
             if self._transform is not None:
-                example = self._transform(example, current().generator(index))
+                example = self._transform(copied(example), current().generator(index))
+            # A source that fills one buffer for all would repeat an example, and so exceed ε.
+            return jax.tree.map(np.array, example)
         except Exception as error:  # of the user's code; the index would reveal the sample
             raise failure(error, "reading an example") from error
-        return example
 
 
 class RowsOf(Sequence[Tree]):
@@ -71,7 +79,7 @@ class RowsOf(Sequence[Tree]):
         return len(self._arrays[0])
 
     def __getitem__(self, index: Tree) -> Tree:
-        # A transform may change its example in place.
+        # A transform may change its example in place, whatever its containers are.
         return jax.tree.unflatten(self._structure, [np.array(x[index]) for x in self._arrays])
 
 

@@ -230,6 +230,9 @@ class PrivateStep(BatchingStep):
 
         return drawn()
 
+    def _is_source(self, data: Sequence[Tree]) -> bool:
+        return len(data) == 1 and is_source(data[0], len(self._first.batch_axes))
+
     def _source_of(self, data: Sequence[Tree], transform: Transform | None) -> Source:
         """Returns the user's `data` with their arrays by their numbers among the inputs."""
         local = self._first
@@ -250,7 +253,7 @@ class PrivateStep(BatchingStep):
                 ) from error
             return self._examples(jax.tree.unflatten(jax.tree.structure(first), arrays))
 
-        if len(data) == 1 and is_source(data[0]):
+        if self._is_source(data):
             return IndexedExamples(data[0], transform, stacked)
         arrays = self._examples(data)
         if transform is None:
@@ -262,7 +265,7 @@ class PrivateStep(BatchingStep):
     def _with_fixed_positions(self, own: PrivateState, data: tuple[Tree, ...]) -> tuple[Tree, ...]:
         """Returns a copy of the `data`, which the loop cannot shuffle in place. Raises UserError
         unless the earlier steps had these examples, in the same order."""
-        if len(data) == 1 and is_source(data[0]):
+        if self._is_source(data):
             raise UserError(
                 f"with {self._method}, an example must keep its position, which a source cannot "
                 "promise: pass arrays, or use DPSGD"
