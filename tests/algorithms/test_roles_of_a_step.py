@@ -340,6 +340,18 @@ def test_an_inspection_counts_all_microbatches_of_a_private_step():
     assert flops(30) / flops(14) == pytest.approx((30 + 1.5) / (14 + 1.5), rel=0.1)
 
 
+def test_a_round_averages_a_mean_over_all_entries_but_one():
+    def function(w, x):
+        value, gradient = research.value_and_grad(lambda w: (x * w).ravel()[1:].mean())(w)
+        return w - 0 * gradient, value
+
+    ones = np.ones((8, 3), np.float32)
+    step, state = started(
+        function, lambda: jnp.ones(3), ones[:4], algorithm=FedAvg(clients_per_round=1)
+    )
+    assert step(state, {0: ones})[1] == pytest.approx(1)
+
+
 def test_a_mean_with_a_summed_penalty_is_averaged_over_the_replicas():
     def penalized(w, x):
         return loss(w, x) + 1e-4 * jnp.abs(x @ w).sum()

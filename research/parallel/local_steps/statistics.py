@@ -118,7 +118,10 @@ class Statistics:
             # The size of a batch may have been rounded to bfloat16.
             if math.isclose(float(atom.val) * self._growth**power, counterpart.val, rel_tol=1e-2):
                 return Statistic(Kind.SHARED, power)
-        return Statistic(Kind.UNKNOWN)
+        # A count such as that of all tokens but the first grows about as the batch does.
+        ratio = float(counterpart.val) / float(atom.val) if atom.val else 0
+        power = round(math.log(ratio, self._growth)) if 0 < ratio < math.inf else 0
+        return Statistic(Kind.UNKNOWN, max(-1, min(power, 1)))
 
     def _results(
         self, equation: JaxprEqn, twin: JaxprEqn, operands: list[Statistic]
