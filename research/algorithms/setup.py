@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 import jax
 import optax
-from jax.extend.core import Jaxpr
 
 from research.data import Dataset
 from research.errors import UserError
@@ -23,7 +22,7 @@ from research.optimizers.groups import freezes
 from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.optimizers.optimizer import with_learning_rate, with_other_numbers
 from research.parallel.compiling.program_inputs import ProgramInputs
-from research.parallel.library.choice.widths import Workload
+from research.parallel.library.choice.widths import Forward, Workload
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.offload import Offload
 from research.privacy import StepKeys
@@ -77,11 +76,13 @@ class Setup(NamedTuple):
     def workload(self) -> Workload:
         """Returns the estimate by which models or examples run side by side."""
 
-        def forward() -> tuple[Jaxpr, int]:
+        def forward() -> Forward:
             specification = self._specification()
             structure = Structure(abstract_module(self.model, specification))
             analysis = Analysis(structure, self.loss, specification, self.mesh)
-            return analysis.trace(True).program, analysis.rows
+            trace = analysis.trace(True)
+            batch = jax.tree.leaves(trace.as_inputs(trace.program.invars).batch)
+            return Forward(trace.program, batch, analysis.rows)
 
         return Workload(forward, self.mesh)
 

@@ -13,7 +13,7 @@ from research.cost.topology import compiling_for
 from research.data.shapes import shapes_only
 from research.models import CNNConfig, MLPConfig, Specification, TransformerConfig
 from research.optimizers import SGD
-from research.parallel.library.choice.widths import Cost, Costs, Workload
+from research.parallel.library.choice.widths import Cost, Costs
 from research.parallel.spmd.mesh import MeshConfig
 
 needs_gpu_compiler = pytest.mark.skipif(
@@ -47,16 +47,26 @@ def test_a_cpu_takes_more_examples_of_an_mlp_than_of_a_transformer():
     assert resolved(PRIVATE, *LARGE, jax.devices(), batch=1024).microbatch == 1
 
 
-def test_the_gradients_of_a_recurrent_layer_limit_the_examples():
-    """Ghost clipping stores these for each example."""
+OUTPUTS = {
+    "plain": lambda w, x: x[:, 0] @ w.T.astype("bfloat16"),
+    "recurrent": lambda w, x: jax.lax.scan(
+        lambda h, row: (h @ w + row, 0), x[:, 0], x.swapaxes(0, 1)
+    )[0],
+    "masked": lambda w, x: x[:, 0] @ jnp.tril(w),
+    "with a penalty": lambda w, x: x[:, 0] @ w + jnp.sum(w**2),
+}
 
-    def loss(w, x):
-        return jax.lax.scan(lambda h, row: (jnp.tanh(h @ w + row), None), x[0], x)[0].sum()
 
-    program = jax.make_jaxpr(loss)(jnp.zeros((1024, 1024)), jnp.zeros((4, 2, 1024))).jaxpr
-    costs = Workload(lambda: (program, 2), MeshConfig(data=1).build(jax.devices()[:1])).costs
+@pytest.mark.parametrize("name", OUTPUTS)
+def test_the_gradients_that_ghost_clipping_stores_limit_the_examples(name):
+    def function(w, x):
+        return 0.99 * jnp.tanh(w) - research.grad(lambda w: OUTPUTS[name](w, x).mean())(w)
+
+    step = research.jit(function, algorithm=PRIVATE, mesh={"data": 1})
+    step.init(lambda: jnp.zeros((1024, 1024)), jnp.zeros((4, 2, 1024)))
+    costs = step._first.workload().costs
     width = costs.num_examples(NormalDist(4096, 64), stores_gradients=False)
-    assert width * 4 * 1024**2 <= costs.room
+    assert (width * 4 * 1024**2 <= costs.room) == (name != "plain")
 
 
 @needs_gpu_compiler

@@ -25,17 +25,18 @@ from jax.sharding import AxisType, Mesh, NamedSharding
 from research.base import Tree
 from research.base.configuration import multiples_near
 from research.errors import UserError, in_one_line, place_of_error
+from research.parallel.jaxprs.graph import needed_for, operands_of
 from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.paths import Path, nested
 from research.parallel.library.checking.comparison import Call
-from research.parallel.library.choice.widths import Workload
+from research.parallel.library.choice.widths import Forward, Workload
 from research.parallel.library.losses.trees import restore_static
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.whole_steps.around_loss import static_positions
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, Signature, StepPlan
-from research.parallel.local_steps.dataflow import Dataflow, as_sources
+from research.parallel.local_steps.dataflow import LOSS, Dataflow, as_sources, numbers_in
 from research.parallel.local_steps.results import Results, Twins
 from research.parallel.local_steps.roles import (
     Roles,
@@ -301,7 +302,19 @@ class LocalStep:
 
     def workload(self) -> Workload:
         """Returns the estimate by which models or examples run side by side."""
-        return Workload(lambda: (self.roles.flow.program, self.rows), self.plan.mesh)
+
+        def forward() -> Forward:
+            program = self.roles.flow.program
+            batch = [program.invars[number] for number in numbers_in(self._batch)]
+            losses = [x.outvars[0] for x in program.eqns if x.params.get("name") == LOSS]
+            if losses:  # otherwise a loop or a `jit` has them, with the optimizer
+                equations = needed_for(program.eqns, losses)
+                read = {*operands_of(equations)}
+                inputs = [variable for variable in program.invars if variable in read]
+                program = program.replace(invars=inputs, outvars=losses, eqns=equations)
+            return Forward(program, batch, self.rows)
+
+        return Workload(forward, self.plan.mesh)
 
     def program_for(self, batch: Sequence[Sequence[int]]) -> Jaxpr:
         """Returns the step on the devices of a replica, with JAX's gradient, for other shapes of

@@ -20,7 +20,7 @@ from functools import cached_property
 from statistics import NormalDist
 from typing import NamedTuple
 
-from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 from jax.sharding import Mesh
 
 from research.hosts.system.hardware import calibrated, hardware_like
@@ -28,10 +28,16 @@ from research.parallel.compiling.step_time import SHORTEST
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
-from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.graph import follow_sources, variables
+from research.parallel.jaxprs.primitives import RESHAPES, WITH_BODIES
+from research.parallel.jaxprs.rewriting import equations_of, is_float
 
 UNFUSED = "dot_general", "ragged_dot", "conv_general", "reduce_", "gather", "scatter", "cum", "sort"
 """The beginnings of the names of primitives at which XLA starts a new kernel."""
+MOVES = *RESHAPES, "convert_element_type", "name", "sharding_constraint"
+"""The primitives through which a weight keeps the factors of its gradient."""
+WEIGHTS, BATCH = 1, 2
+"""The sources of an array, as bits."""
 KERNELS = 6
 """Kernels for each of them in a step: it, its two gradients, and a fusion beside each."""
 COPIES = 4
@@ -94,11 +100,19 @@ class Costs(NamedTuple):
         return [width for width in widths if width * size <= self.room] or [1]
 
 
-class Workload:
-    """A model on a `mesh`. `forward()` returns the program of its loss, and its number of examples.
-    It is called only if a choice needs it."""
+class Forward(NamedTuple):
+    """The program of a loss."""
 
-    def __init__(self, forward: Callable[[], tuple[Jaxpr, int]], mesh: Mesh):
+    program: Jaxpr
+    batch: Sequence[Var]
+    """Its inputs that have examples."""
+    rows: int
+
+
+class Workload:
+    """A model on a `mesh`. It is traced only if a choice needs that."""
+
+    def __init__(self, forward: Callable[[], Forward], mesh: Mesh):
         device = mesh.devices.flat[0]
         self._forward = forward
         self._hardware = hardware_like(device.platform, device.device_kind)
@@ -112,10 +126,10 @@ class Workload:
         """The estimate."""
         hardware = self._hardware
         rates = calibrated(hardware)
-        program, rows = self._forward()
+        program, batch, rows = self._forward()
         unfused = [*_unfused(program)]
         weights = COPIES * _size(program.invars)
-        unfactored = min(COPIES * _size(_unfactored(program)), weights)
+        unfactored = min(COPIES * _size(_unfactored(program, batch)), weights)
         activations = COPIES * sum(runs * _size(each.outvars) for each, runs in unfused) / rows
         flops = 6 * sum(map(work_of, program.eqns)) / rows
         return Costs(
@@ -144,13 +158,24 @@ def _unfused(program: Jaxpr, runs: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
             yield from _unfused(body, runs * equation.params.get("length", 1))
 
 
-def _unfactored(program: Jaxpr) -> Iterator[Atom]:
-    """Yields the weights of experts, and what all turns of a loop read, as in an RNN."""
+def _unfactored(program: Jaxpr, batch: Sequence[Var]) -> set[Var]:
+    """Returns the arrays at which the factors of a gradient end: the weights of experts, what all
+    turns of a loop read, and results of weights alone, as in `mask * w` or a penalty."""
+    found = set[Var]()
     for equation in equations_of(program):
         if equation.primitive.name.startswith("ragged_dot"):
-            yield equation.invars[1]
+            found.update(variables(equation.invars[1:2]))
         for body in bodies_of(equation, ("scan", "while")):
-            yield from body.split(equation.invars).constants
+            found.update(variables(body.split(equation.invars).constants))
+
+    def note(equation: JaxprEqn, result: Var, sources: int) -> int:
+        if sources == WEIGHTS and equation.primitive.name not in MOVES:
+            found.add(max(variables([result, *equation.invars]), key=lambda x: _size([x])))
+        return sources
+
+    inputs = [BATCH if each in batch else WEIGHTS * is_float(each) for each in program.invars]
+    follow_sources(program, inputs, 0, note, calls=WITH_BODIES)
+    return found
 
 
 def _size(arrays: Iterable[Atom]) -> int:
