@@ -227,22 +227,32 @@ def _of_convolution(equation: JaxprEqn, first: _Value, second: _Value) -> Factor
 
 
 def _of_lookup(equation: JaxprEqn, table: _Value, rows: _Value, values: _Value) -> Factored | None:
-    num_rows, *row = shape(equation.outvars[0]) or (0,)
-    positions = shape(equation.invars[1])[:-1]
-    window = tuple(range(len(positions), len(positions) + len(row)))
-    by_row = jax.lax.ScatterDimensionNumbers(window, (0,), (0,))
-    adds_whole_rows = shape(equation.invars[2]) == (*positions, *row)
-    if not (table.is_zero and adds_whole_rows and equation.params["dimension_numbers"] == by_row):
+    """Takes a scatter whose windows are whole rows along one axis, however it spells them."""
+    numbers = equation.params["dimension_numbers"]
+    sizes = shape(equation.outvars[0])
+    of_values = shape(equation.invars[2])
+    if not table.is_zero or numbers.operand_batching_dims or len(sizes) < 2:
         return None
-    if not row or math.prod(positions) > num_rows:  # the Gram matrix would cost more than the table
+    extents = (of_values[axis] for axis in numbers.update_window_dims)
+    window = [1 if n in numbers.inserted_window_dims else next(extents) for n in range(len(sizes))]
+    partial_axes = [axis for axis, size in enumerate(sizes) if window[axis] < size]
+    indexed = numbers.scatter_dims_to_operand_dims
+    if len(partial_axes) != 1 or partial_axes[0] not in indexed or window[partial_axes[0]] > 1:
+        return None
+    [axis] = partial_axes
+    starts = jnp.reshape(rows.array, (-1, len(indexed)))
+    if len(starts) > sizes[axis]:  # the Gram matrix would cost more than the table
         return None
 
-    numbers = jnp.ravel(rows.array)
-    inside = jnp.clip(numbers.astype(jnp.int32), 0, num_rows - 1)
-    terms = values.array.reshape(-1, 1, *row)
+    positions = [n for n in range(len(of_values)) if n not in numbers.update_window_dims]
+    terms = jnp.transpose(values.array, [*positions, *numbers.update_window_dims])
+    terms = terms.reshape(-1, *window)
+    last_starts = np.array([sizes[n] - window[n] for n in indexed], np.int32)
+    inside = jnp.clip(starts.astype(jnp.int32), 0, last_starts)
     if equation.params["mode"] != jax.lax.GatherScatterMode.CLIP:
-        terms = jnp.where((inside == numbers).reshape(-1, *[1] * (1 + len(row))), terms, 0)
-    return Factored(lookup=Lookup(inside, terms, axis=0, num_rows=num_rows))
+        is_inside = jnp.all(inside == starts, axis=1)
+        terms = jnp.where(is_inside.reshape(-1, *[1] * len(window)), terms, 0)
+    return Factored(lookup=Lookup(inside[:, indexed.index(axis)], terms, axis, sizes[axis]))
 
 
 # Operations that move a gradient ------------------------------------------------------------------

@@ -47,6 +47,9 @@ FACTORED = {  # the shape of a weight, and an example's outputs
     "lookup": ((7, 4), lambda w, x, t: w[t] * x),
     "filled lookup": ((7, 4), lambda w, x, t: jnp.take(w, t, axis=0, fill_value=0) * x),
     "clipped lookup": ((7, 4), lambda w, x, t: jnp.take(w, t, axis=0, mode="clip") * x),
+    "mapped lookup": ((7, 4), lambda w, x, t: jax.vmap(lambda token: w[token])(t) * x),
+    "lookup of columns": ((4, 7), lambda w, x, t: w[:, t].T * x),
+    "tied mapped lookup": ((7, 4), lambda w, x, t: (jax.vmap(lambda n: w[n])(t) + x) @ w.T),
     "tied": ((7, 4), lambda w, x, t: (w[t] + x) @ w.T),
     "tied and transposed": ((4, 7), lambda w, x, t: (w.T[t] + w.T[t // 2] * x) @ w),
     "convolution": ((3, 2, 2, 3), lambda w, x, t: convolved(w, x)),
@@ -56,6 +59,8 @@ FACTORED = {  # the shape of a weight, and an example's outputs
     "channels first": ((3, 2, 3, 2), lambda w, x, t: convolved(w, x, ("NCHW", "OIHW", "NCHW"))),
 }
 STORED = {
+    "lookup of entries": ((7, 4), lambda w, x, t: w[t, t % 4] * x[:, 0]),
+    "lookup of half rows": ((7, 4), lambda w, x, t: w[t, :2] * x[:, :2]),
     "bias": ((4,), lambda w, x, t: x + w),
     "flattened": ((3, 8), lambda w, x, t: x @ w.reshape(4, 6)),
     "masked": ((4, 6), lambda w, x, t: x @ (w * np.tri(4, 6))),
