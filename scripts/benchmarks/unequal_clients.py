@@ -152,7 +152,7 @@ def losses(
     """Returns the cross entropy of each example."""
     for weight in weights[:-1]:
         x = convolve(x, weight) if weight.ndim == 4 else x.reshape(len(x), -1) @ weight.T
-        x = jax.nn.relu(x)
+        x = jnp.tanh(x)  # at the kink of a ReLU, rounding would part the sides
     return optax.softmax_cross_entropy_with_integer_labels(x @ weights[-1].T, labels)
 
 
@@ -247,9 +247,9 @@ def in_pytorch(start: Weights, clients: list[Client]) -> Round:
     def local_step(x: torch.Tensor, labels: torch.Tensor) -> None:
         for weight in weights[:-1]:
             if weight.ndim == 4:
-                x = functional.conv2d(x, weight, stride=2, padding=1).relu()
+                x = functional.conv2d(x, weight, stride=2, padding=1).tanh()
             else:
-                x = functional.linear(x.flatten(1), weight).relu()
+                x = functional.linear(x.flatten(1), weight).tanh()
         loss = functional.cross_entropy(functional.linear(x, weights[-1]), labels)
         gradients = torch.autograd.grad(loss, weights)
         torch._foreach_add_(arrays, gradients, alpha=-RATE)

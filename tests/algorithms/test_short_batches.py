@@ -200,3 +200,11 @@ def test_clients_of_new_sizes_compile_nothing(caplog):
     for clients in rounds:
         expected, _ = by_hand(with_loss, expected, clients)
     assert_close(step.unreplicate(state), expected)
+
+
+def test_a_small_round_shares_its_program_with_a_large_one(caplog):
+    small = {0: BATCHES[0, :16], 1: BATCHES[1, :8]}
+    step, state, _ = trained(with_loss, lambda: W, FedAvg(clients_per_round=2), [small])
+    with jax.log_compiles():
+        step(state, small | {0: np.tile(BATCHES[0], (20, 1))})
+    assert "Compiling" not in caplog.text

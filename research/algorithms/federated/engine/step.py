@@ -61,6 +61,10 @@ from research.parallel.steps.jit import Jit
 
 OF_RUNS = "failure_rate", "stragglers", "attack", "fine_tuning_steps", "local_statistics"
 """The settings for which a run chooses or evaluates the clients itself."""
+SPARE_STEPS, SPARE_EXAMPLES = 256, 4096
+"""The room that even a small round has, so that it can share its program with large ones."""
+SPARE_BYTES = 2**21
+"""Size up to which such room takes little time to copy."""
 MANY_COPIES = 3
 """Number of copies of the step for short batches above which a round warns of their compilation."""
 MANY_LENGTHS = 20
@@ -279,13 +283,20 @@ class FederatedStep(BatchingStep):
         work = self._algorithm.local_work(local.rows)
         steps = np.minimum(-(-sizes // local.rows) * work.epochs, work.max_steps or np.inf)
         by_device = np.minimum(sizes, steps * local.rows).reshape(local.mesh.shape[DEVICE], -1)
+        examples = _in_one_batch([*present.values()], ways, local.rows)
         # Few sizes give few programs. Room for steps costs only positions, unless all take them.
-        room = _next_power(2 if takes_all_steps(local) else 16, steps.max())
+        if takes_all_steps(local):
+            room = _next_power(2, steps.max())
+        else:
+            spare = min(SPARE_STEPS, SPARE_BYTES // (4 * len(sizes) * local.rows))
+            room = _room(16, steps.max(), spare)
         work = work._replace(max_steps=min(room, work.max_steps or room))
-        room = _next_power(4, by_device.sum(axis=1).max(initial=64))
+        example_bytes = len(by_device) * sum(array[0].nbytes for array in examples.values())
+        # The guards of a model would read the spare examples too.
+        spare = 0 if local.plan.has_checks else min(SPARE_EXAMPLES, SPARE_BYTES // example_bytes)
+        room = _room(4, by_device.sum(axis=1).max(initial=64), spare)
         on_device = DeviceExamples(np.array([room]), by_device.shape[1])
 
-        examples = _in_one_batch([*present.values()], ways, local.rows)
         info, examples = given_round(numbers, sizes, examples, work, on_device)
         info["sampled"] = np.pad([*takes_part.values()], (0, len(sizes) - len(numbers)))
         return _Cohort(info, examples, ways, secret)
@@ -399,6 +410,11 @@ class FederatedStep(BatchingStep):
 
 def _next_power(base: int, least: float) -> int:
     return next(base**exponent for exponent in itertools.count(1) if base**exponent >= least)
+
+
+def _room(base: int, count: float, spare: int) -> int:
+    """Returns the least power of `base` that holds `count`, or the largest within `spare`."""
+    return _next_power(base, max(count, spare // base + 1))
 
 
 def size_of(examples: Batch) -> int:
