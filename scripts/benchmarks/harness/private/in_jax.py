@@ -169,7 +169,7 @@ def model_of(name: str, sizes: Sizes, inputs: jax.Array) -> Model:
     if name == "lora":
         from harness.private.in_torch import Llama
 
-        return _of_nnx(research.from_torch(Llama(sizes).train(), inputs))
+        return _of_nnx(research.from_torch(Llama(sizes).train(), inputs[:2]))
     if name == "recommender":
         return _of_nnx(Recommender(sizes, nnx.Rngs(0)))
     if name == "equinox":
