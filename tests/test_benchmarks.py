@@ -96,6 +96,12 @@ def beside(peer):
     return f"{times('reigen', peer)} {{{peer}/speed_of_ours:speed}} |"
 
 
+def of_model(name, side, of_step, of_run, speed):
+    time = f"{{models/{name}/sides/{side}/cpu_seconds/median:ms}} ms"
+    ratios = (f"{{models/{name}/ratios/{ratio}/median:.2f}}" for ratio in (of_step, of_run))
+    return f"| {time} | {' | '.join(ratios)} | {{models/{name}/ratios/{speed}:speed}} |"
+
+
 def of_axis(peer, *ours, speed="speed"):
     return [f"{times(side, peer)} {{{side}/{speed}:speed}} |" for side in ours]
 
@@ -220,11 +226,13 @@ FIGURES = {
         f"| {{{side}/cpu_seconds/median:.0f}} s | {{{side}/step_cpu_seconds/median:ms}} ms |"
         for side in ("alone", "unroll", "scan", "vmap")
     ],
-    "private_step_2_threads": [
-        "{Opacus, ghost/over_ghost:speed} the speed of Opacus",
-        times("reigen, ghost", "Opacus, ghost"),
-        times("reigen, per example", "Opacus, hooks"),
-        times("reigen, plain", "PyTorch, plain"),
+    "private_step_1_thread": [
+        of_model(name, "private step", "step", "run", "speed beside Opacus")
+        for name in ("transformer", "lora", "vit", "resnet", "recommender", "equinox")
+    ],
+    "unequal_clients_1_thread": [
+        of_model(name, "step", "step over JAX", "run over JAX", "speed beside PyTorch")
+        for name in ("mlp", "cnn")
     ],
     "secure_aggregation": [
         "computes its masks in {a client's masks/cpu_seconds/median:.3f} s",
