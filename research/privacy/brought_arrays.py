@@ -131,7 +131,7 @@ def _names_by_result(program: Jaxpr, results: Sequence[str]) -> dict[Hashable, s
     def of_constant(atom: Atom) -> frozenset[Hashable]:
         return frozenset([atom] if isinstance(atom, Var) and atom in values else [])
 
-    reached = follow_sources(program, [], frozenset(), of_constant=of_constant)
+    reached = follow_sources(program, [], frozenset[Hashable](), of_constant=of_constant)
     names: dict[Hashable, str] = {}
     for name, constants in zip(results, reached, strict=True):
         names = dict.fromkeys(constants, name) | names

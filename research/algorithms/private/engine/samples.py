@@ -20,12 +20,11 @@ Transform = Callable[[Tree, np.random.Generator], Tree]
 def is_source(data: Tree, num_arrays: int) -> bool:
     """Returns whether `data` must be read example by example, as a PyTorch `Dataset` is. A batch
     has so many arrays."""
-    structure = jax.tree.structure(data)
     if isinstance(data, list):
-        return structure.num_leaves > num_arrays
+        return len(jax.tree.leaves(data)) > num_arrays
     # An array of HDF5 or Zarr has neither, and may not fit the memory.
     is_in_memory = hasattr(data, "__dlpack__") or hasattr(data, "to_numpy")
-    is_leaf = jax.tree_util.treedef_is_leaf(structure)
+    is_leaf = jax.tree_util.treedef_is_leaf(jax.tree.structure(data))
     return is_leaf and hasattr(data, "__getitem__") and not is_in_memory
 
 
