@@ -230,6 +230,14 @@ FIGURES = {
         of_model(name, "private step", "step", "run", "speed beside Opacus")
         for name in ("transformer", "lora", "vit", "resnet", "recommender", "equinox")
     ],
+    "private_step_on_h200": [
+        f"| {cost} |"
+        + "".join(
+            f" {{models/{name}/ratios/{cost}/median:.2f}} |"
+            for name in ("transformer", "lora", "vit", "resnet", "equinox", "recommender")
+        )
+        for cost in ("time", "memory")
+    ],
     "unequal_clients_1_thread": [
         of_model(name, "step", "step over JAX", "run over JAX", "speed beside PyTorch")
         for name in ("mlp", "cnn")
