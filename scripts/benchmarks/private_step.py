@@ -68,7 +68,7 @@ def main() -> None:
 
 def measure(name: str, options: argparse.Namespace) -> dict[str, Tree]:
     """Returns the times of all sides for one model, and their ratios."""
-    sizes = TINY if options.quick else ON_CPUS[name]
+    sizes = TINY[name] if options.quick else ON_CPUS[name]
     data = examples(name, sizes, BATCHES * sizes.batch)
     batch = Examples(*(array[: sizes.batch] for array in data))
     model = model_of(name, sizes, batch.inputs)
@@ -101,7 +101,7 @@ def measure(name: str, options: argparse.Namespace) -> dict[str, Tree]:
 
 def estimate(name: str, options: argparse.Namespace) -> dict[str, Tree]:
     """Returns the estimated time and memory of both steps on an H200, and their ratios."""
-    sizes = TINY if options.quick else ON_GPUS[name]
+    sizes = TINY[name] if options.quick else ON_GPUS[name]
     data = examples(name, sizes, BATCHES * sizes.batch)
     batch = Examples(*(array[: sizes.batch] for array in data))
     model = model_of(name, sizes, batch.inputs)

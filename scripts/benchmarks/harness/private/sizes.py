@@ -40,7 +40,10 @@ ON_GPUS = {
     "recommender": Sizes(batch=16_384, width=64, layers=3, length=TABLES, words=200_000),
     "equinox": Sizes(batch=256, width=768, layers=6, length=128, words=32_000),
 }
-TINY = Sizes(batch=8, width=64, layers=1, length=8, words=64)
+TINY = {
+    name: Sizes(batch=8, width=64, layers=1, length=8, words=min(sizes.words, 64))
+    for name, sizes in ON_CPUS.items()
+}
 
 
 class Examples(NamedTuple):
