@@ -41,13 +41,14 @@ Step = Callable[[], object]
 def main() -> None:
     """Measures, prints a table and writes the result."""
     parser = results.parser(__doc__)
-    parser.add_argument("--models", nargs="+", choices=ON_CPUS, default=[*ON_CPUS])
+    parser.add_argument("--models", nargs="+", choices=ON_CPUS, help="all, or one if --quick")
     parser.add_argument("--rounds", type=int, default=5, help="blocks of each side (5)")
     parser.add_argument("--steps", type=int, default=3, help="steps in a block (3)")
     parser.add_argument("--estimate", action="store_true", help="estimate steps on an H200")
     options = parser.parse_args()
     if options.quick:
         options.rounds, options.steps = 2, 1
+    options.models = options.models or (["vit"] if options.quick else [*ON_CPUS])
     contestants.require_torch("install it with pip")
     workers.confine(workers.available_cpus()[-1:])
     warnings.filterwarnings("ignore")  # Opacus warns of its hooks and of its generator
