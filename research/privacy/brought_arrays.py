@@ -79,7 +79,9 @@ def origins_in_programs(
     for place, array in constants:
         if not any(_has_values_of(array, each) for each in known):
             names = (name for name, variable in variables if _has_values_of(array, variable))
-            name = next(names, "") or in_results.get(_content(array), "")
+            name = next(names, "")
+            if in_results and not name:  # a run has none, and its arrays may be large
+                name = in_results.get(_content(array), "")
             origins.append(_unknown(f"{labels.of(name, array)} in {place}"))
     for name, array in variables:
         is_found = any(_has_values_of(constant, array) for _, constant in constants)

@@ -100,9 +100,10 @@ class _Interpreter:
             return [each._replace(array=x) for each, x in zip(operands, arrays, strict=True)]
         if name == "broadcast_in_dim" and operands[0].is_zero:
             return [_Value(arrays[0], is_zero=True)]
-        is_empty = any(0 in shape(atom) for atom in (*equation.invars, *equation.outvars))
-        if is_empty or not (name in RULES and are_wanted[0] and _is_real(equation.outvars[0])):
+        if not (name in RULES and are_wanted[0] and _is_real(equation.outvars[0])):
             return [*map(_Value, arrays)]
+        if any(0 in shape(atom) for atom in (*equation.invars, *equation.outvars)):
+            return [*map(_Value, arrays)]  # an empty array has no factors
 
         [array] = arrays
         factors = RULES[name](equation, *operands)

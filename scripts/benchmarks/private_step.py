@@ -56,12 +56,7 @@ def main() -> None:
     before = results.provenance(threads=1)
     compare = estimate if options.estimate else measure
     measured = {name: compare(name, options) for name in options.models}
-    ratios = [*next(iter(measured.values()))["ratios"]]
-    rows = [
-        [name, *(f"{each['ratios'][ratio]['median']:.2f}" for ratio in ratios)]
-        for name, each in measured.items()
-    ]
-    results.table(["model", *ratios], rows)
+    results.table_of_ratios(measured)
     result = {"benchmark": "private_step", "provenance": results.with_final_load(before)}
     file = "private_step_on_h200" if options.estimate else "private_step_1_thread"
     results.write(file, result | {"models": measured}, options)

@@ -66,12 +66,7 @@ def main() -> None:
 
     before = results.provenance(threads=1)
     measured = {name: measure(name, options) for name in options.models}
-    ratios = [*next(iter(measured.values()))["ratios"]]
-    rows = [
-        [name, *(f"{each['ratios'][ratio]['median']:.2f}" for ratio in ratios)]
-        for name, each in measured.items()
-    ]
-    results.table(["model", *ratios], rows)
+    results.table_of_ratios(measured)
     result = {"benchmark": "unequal_clients", "provenance": results.with_final_load(before)}
     results.write("unequal_clients_1_thread", result | {"models": measured}, options)
 

@@ -145,7 +145,7 @@ def test_the_bound_holds_for_wide_inputs_whose_sums_round_one_way(width, positio
 
 
 def test_a_confident_position_leaves_the_bound_intact():
-    """Its gradient is so small that its square underflows."""
+    """A confident position has a gradient so small that its square underflows."""
     sizes = np.geomspace(1e-24, 1e-15, 200)[:, None, None] ** np.array([[1], [0]])
     tiny = np.float32(sizes * RANDOM.normal(size=(200, 2, 4)))
     usual = np.float32(RANDOM.normal(size=(200, 2, 4)))

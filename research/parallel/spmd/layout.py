@@ -472,6 +472,11 @@ def unused_axes(tree: Tree, mesh: Mesh, splits: Sequence[str] = ()) -> list[str]
     return [axis for axis, size in mesh.shape.items() if size > 1 and axis not in used]
 
 
+def devices_of_batch(mesh: Mesh | AbstractMesh) -> int:
+    """Returns the number of devices that divide the examples."""
+    return math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes)
+
+
 def batch_sharding(mesh: Mesh, batch: int) -> NamedSharding:
     """Returns the sharding of a batch of this size. Raises UserError if it does not divide."""
     return NamedSharding(mesh, partition_spec(("batch",), (batch,), mesh))

@@ -154,6 +154,16 @@ def table(header: list[str], rows: list[list[str]]) -> None:
         print("  ".join(cells))
 
 
+def table_of_ratios(models: dict[str, Any]) -> None:
+    """Prints the medians of each model's `ratios`."""
+    names = [*next(iter(models.values()))["ratios"]]
+    rows = [
+        [model, *(f"{measured['ratios'][name]['median']:.2f}" for name in names)]
+        for model, measured in models.items()
+    ]
+    table(["model", *names], rows)
+
+
 def goal(text: str, value: float, limit: float, unit: str = "") -> str:
     """Returns `text: value (goal: at most limit; met)`, or MISSED."""
     met = "met" if value <= limit else "MISSED"

@@ -19,7 +19,6 @@ from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
 from research.algorithms.own_loss import TreeModule
 from research.algorithms.private.engine.clipping import (
     NormMethod,
-    devices_of_batch,
     gradient_of_objective,
     padded_batch,
 )
@@ -41,7 +40,7 @@ from research.learner.traits import never_updated
 from research.optimizers import Optimizer
 from research.parallel.library.choice.widths import Workload
 from research.parallel.rewrites.offload import Offload
-from research.parallel.spmd.layout import BatchLayout, batch_sharding
+from research.parallel.spmd.layout import BatchLayout, batch_sharding, devices_of_batch
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import (
     Account,

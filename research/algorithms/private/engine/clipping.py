@@ -12,7 +12,6 @@ Devices hold different examples, so the model and the loss run `without_manual_a
 collectives reaches another device.
 """
 
-import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal, NamedTuple
@@ -34,7 +33,7 @@ from research.models.model import Extras
 from research.models.wrapping.own_collectives import without_manual_axes
 from research.parallel.gradients.accumulation import scattered_once
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
-from research.parallel.spmd.layout import LAYOUT, into_microbatches
+from research.parallel.spmd.layout import devices_of_batch, into_microbatches
 from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy import ClipFactors, Groups, clip_factors
 from research.privacy.exact_noise import Grid
@@ -112,11 +111,6 @@ def statistics(
         "dropped": jnp.sum(is_used & ~clipping.finite),
         "clipped": jnp.sum(is_used & is_clipped),
     }
-
-
-def devices_of_batch(mesh: Mesh) -> int:
-    """Returns the number of devices that divide the examples."""
-    return math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes)
 
 
 def padded_batch(examples: int, microbatch: int, mesh: Mesh) -> tuple[int, int]:

@@ -22,7 +22,7 @@ def is_source(data: Tree, num_arrays: int) -> bool:
     has so many arrays."""
     if isinstance(data, list):
         return len(jax.tree.leaves(data)) > num_arrays
-    # An array of HDF5 or Zarr has neither, and may not fit the memory.
+    # An array of HDF5 or Zarr lacks these methods, and may not fit the memory.
     is_in_memory = hasattr(data, "__dlpack__") or hasattr(data, "to_numpy")
     is_leaf = jax.tree_util.treedef_is_leaf(jax.tree.structure(data))
     return is_leaf and hasattr(data, "__getitem__") and not is_in_memory

@@ -94,7 +94,8 @@ class Costs(NamedTuple):
         seconds = {
             width: mean_microbatches(sample, width) * (shared + width * each) for width in widths
         }
-        return next(w for w in widths if seconds[w] <= NEARLY_BEST * min(seconds.values()))
+        longest = NEARLY_BEST * min(seconds.values())
+        return next(width for width in widths if seconds[width] <= longest)
 
     def _fitting(self, widths: Sequence[int], size: float) -> list[int]:
         return [width for width in widths if width * size <= self.room] or [1]
@@ -105,7 +106,7 @@ class Forward(NamedTuple):
 
     program: Jaxpr
     batch: Sequence[Var]
-    """Its inputs that have examples."""
+    """The inputs of the program that have examples."""
     rows: int
 
 
@@ -123,7 +124,7 @@ class Workload:
 
     @cached_property
     def costs(self) -> Costs:
-        """The estimate."""
+        """The estimate from the traced loss and the data sheet of the device."""
         hardware = self._hardware
         rates = calibrated(hardware)
         program, batch, rows = self._forward()

@@ -7,7 +7,6 @@ Anything that XLA might split like the batch counts as a part of it, so the shar
 A loss without tokens gets such a warning for `context`.
 """
 
-import math
 from collections.abc import Sequence
 
 from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
@@ -21,7 +20,7 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.graph import Graph, needed_for, reads, variables
 from research.parallel.jaxprs.primitives import CALLS, DRAWS
 from research.parallel.jaxprs.rewriting import place_of
-from research.parallel.spmd.layout import LAYOUT
+from research.parallel.spmd.layout import devices_of_batch
 
 LITTLE_WORK = 0.25
 """Share of the FLOPs below which the batch gets a warning."""
@@ -62,7 +61,7 @@ def warning_of_idle_context(loss: Jaxpr, batch: Sequence[Var], mesh: Mesh, rows:
     share = tokens.share if tokens else 0
     if share >= LITTLE_WORK:
         return None
-    of_batch = math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes)
+    of_batch = devices_of_batch(mesh)
     fix = f"use {setting('mesh.fsdp')} in its place"
     if rows % (of_batch * parts):
         fix = (
