@@ -69,9 +69,6 @@ from research.data.texts.chat import ChatConfig
 from research.data.texts.preferences import PreferenceConfig
 from research.data.trees import TreeData, form_of
 from research.errors import UserError
-from research.learner import ModelConfig
-from research.learner.mup import MuP
-from research.learner.objectives import Turn
 from research.losses import (  # noqa: F401
     AbsoluteError,
     BinaryCrossEntropy,
@@ -134,6 +131,9 @@ from research.pytorch.hub.configs import (
     ConvertedTextConfig,
     converted_config,
 )
+from research.recipe import ModelConfig
+from research.recipe.mup import MuP
+from research.recipe.objectives import Turn
 
 
 @dataclass(frozen=True)

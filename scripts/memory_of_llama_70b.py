@@ -25,11 +25,11 @@ import numpy as np
 import research
 from research.cost.topology import compiling_for
 from research.hosts.system.hardware import GPUS
-from research.learner.objectives import totals_of
 from research.models.sampling.generation import Decoding, more_tokens, read_prompts
 from research.parallel.layer_stacks.rows import layer_at, with_layer
 from research.parallel.spmd.compilation import compile_program
 from research.parallel.spmd.layout import bytes_per_device
+from research.recipe.objectives import totals_of
 from research.run_folder.storage.arrays.translation import Move, abstract_layer
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
@@ -51,7 +51,7 @@ def llama(layers: int) -> research.Experiment:
 
 def phases(training) -> dict:
     """Returns for each phase the bytes that it holds, and a function that lowers its program."""
-    engine, learner = training.engine, training.engine.single
+    engine, single = training.engine, training.engine.single
     state, batch = engine.abstract_state, training.abstract_batch()
     share, weights = bytes_per_device(state), bytes_per_device(state.parameters)
     stack = max(jax.tree.leaves(state.parameters), key=lambda leaf: leaf.size)
@@ -69,8 +69,8 @@ def phases(training) -> dict:
     more = with_model(more_tokens, True, Decoding(), "threefry2x32", donate_argnums=(1,))
 
     def watch(state, batch):  # without its callbacks, which cannot be lowered for absent devices
-        module = learner.module(state.parameters, state.buffers)
-        return totals_of(learner.loss, module, jax.tree.map(lambda rows: rows[::8], batch))
+        module = single.module(state.parameters, state.buffers)
+        return totals_of(single.built.loss, module, jax.tree.map(lambda rows: rows[::8], batch))
 
     return {
         "initialize": (0, lambda: training.programs.init.lower(None)),
@@ -97,7 +97,8 @@ def main() -> int:
         training = RunSetup(experiment, mesh, data_for_shapes(experiment)).training
         known, engine = phases(training), training.engine
         share = bytes_per_device(engine.abstract_state)
-        print(f"{engine.single.size / 4e9:.1f} B parameters, {share / 1e9:.1f} GB of state")
+        size = engine.single.built.structure.num_parameters
+        print(f"{size / 1e9:.1f} B parameters, {share / 1e9:.1f} GB of state")
         for name in options.phases or known:
             size, lower = known[name]
             with jax.set_mesh(mesh):

@@ -46,9 +46,6 @@ from research.base.step_calls import (
 from research.errors import UserError, located
 from research.hosts.group.log import log
 from research.hosts.system.device_memory import fetched
-from research.learner import Batch
-from research.learner.placed_model import shardings_of
-from research.learner.stack import stack_copies
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.library.checking.comparison import Call
@@ -65,12 +62,15 @@ from research.parallel.local_steps.local_step import (
 from research.parallel.local_steps.roles import is_returned, state_first
 from research.parallel.rewrites.offload import offloaded, with_optimizers_offloaded
 from research.parallel.spmd.compilation import prepare_own_loop
+from research.parallel.spmd.fsdp import shardings_of
 from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig, describe
 from research.parallel.steps.initial_state import Creation, creation_of
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
 from research.parallel.steps.survey import forward_program
+from research.recipe import Batch
+from research.recipe.stack import stack_copies
 
 
 class AlgorithmStep:

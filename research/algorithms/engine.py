@@ -18,17 +18,23 @@ from research.algorithms.local_update import LocalUpdate
 from research.base import Tree
 from research.communication.message import Expected
 from research.hosts.system.device_memory import fetched
-from research.learner import Batch, Learner
-from research.learner.placed_model import shardings_of
-from research.learner.state import NO_HOOKS
 from research.losses import Totals
 from research.parallel.compiling.excess_traffic import Needs
+from research.parallel.spmd.fsdp import shardings_of
 from research.parallel.spmd.layout import into_microbatches
+from research.recipe import Batch, RunStep
+from research.recipe.evaluation.one_model import (
+    evaluated_totals,
+    exported_parameters,
+    predictor,
+    totals_of_each,
+)
+from research.recipe.state import NO_HOOKS
 
 State = Any
 
 
-class Engine[Single: LocalUpdate = Learner]:
+class Engine[Single: LocalUpdate = RunStep]:
     """The functions of an algorithm on one mesh. The defaults train a single model."""
 
     model_fields: ClassVar[tuple[str, ...]] = "parameters", "buffers", "optimizer"
@@ -54,7 +60,7 @@ class Engine[Single: LocalUpdate = Learner]:
         self.metric_sharding = self.replicated
 
     def initial(self, weights: Tree = None) -> State:
-        """Returns the state before the first step. See `Learner.start` for the `weights`."""
+        """Returns the state before the first step. See `RunStep.start` for the `weights`."""
         return self.single.initial(weights)
 
     def advance(self, state: State, batch: Batch) -> tuple[State, Tree]:
@@ -95,25 +101,25 @@ class Engine[Single: LocalUpdate = Learner]:
 
     def totals(self: "Engine", state: State, batch: Batch) -> Totals:
         """Returns the totals of an evaluation over the `batch`."""
-        return self.single.totals(*self.evaluated(state), batch)
+        return evaluated_totals(self.single, *self.evaluated(state), batch)
 
     def totals_of_each(self: "Engine", state: State, batch: Batch) -> Totals:
         """Returns the same for each example."""
-        return self.single.totals_of_each(*self.evaluated(state), batch)
+        return totals_of_each(self.single, *self.evaluated(state), batch)
 
     def model(self: "Engine", state: State) -> Any:
         """Returns the trained model, which can be called on inputs [batch, ...]."""
-        return self.single.model(*self.evaluated(state))
+        return predictor(self.single, *self.evaluated(state))
 
     def parameters(self: "Engine", state: State) -> Tree:
         """Returns the parameters of the trained model for an export, in the layout of the model."""
-        return self.single.parameters(*self.evaluated(state))
+        return exported_parameters(self.single, *self.evaluated(state))
 
     def modules(self: "Engine", state: State) -> list[Any]:
         """Returns the Flax modules of the trained model. All processes must call this."""
         model = self.model(state)
         module = model if isinstance(model, nnx.Module) else model.module
-        if self.single.offload:
+        if self.single.plan.offload:
             nnx.update(module, jax.tree.map(fetched, nnx.state(module)))
         return [module]
 
@@ -217,5 +223,5 @@ class Engine[Single: LocalUpdate = Learner]:
         if not self.takes_turns:
             return None
         single = self.single
-        weights = single.shards, single.frozen.abstract
-        return Needs(self.mesh.shape, *weights, single.microbatches, self.models_per_device)
+        weights = single.shards, single.built.frozen.abstract
+        return Needs(self.mesh.shape, *weights, single.plan.microbatches, self.models_per_device)

@@ -15,9 +15,9 @@ from research.data import LabeledArrays, Source, evaluated_examples, evaluation_
 from research.data.loading import check_labels
 from research.data.source import Workers, as_bytes, read_rows, reading
 from research.data.texts.client_texts import ScoredOnce
-from research.learner import Batch, Learner
 from research.losses import CrossEntropy
 from research.parallel.spmd.layout import BatchLayout
+from research.recipe import Batch, RunStep
 
 MIN_SCALED_ON_CPU = 2**18
 """Number of pixel values in a batch below which NumPy is faster than one more program on a CPU."""
@@ -65,7 +65,7 @@ def checked(setup: Setup, rows: Batch) -> Batch:
 
 def evaluation_feed(
     setup: Setup,
-    learner: Learner,
+    single: RunStep,
     source: Source,
     layout: BatchLayout,
     limit: int,
@@ -77,10 +77,10 @@ def evaluation_feed(
     unscaled, place = placing(setup, source, layout)
     parts = evaluation_batches(unscaled, layout.count, layout.local_rows, limit)
     batches = map(partial(checked, setup), _with_workers(parts, workers))
-    has_weights = isinstance(source, ScoredOnce) or "weights" in learner.specification.batch(1)
-    if learner.has_own_objective and not has_weights:
+    has_weights = isinstance(source, ScoredOnce) or "weights" in single.built.specification.batch(1)
+    if single.built.has_own_objective and not has_weights:
         batches = map(_without_weights, batches)
-    if not (rest and (learner.has_own_objective or setup.loss.may_compare_examples)):
+    if not (rest and (single.built.has_own_objective or setup.loss.may_compare_examples)):
         yield from map(place, batches)
         return
     yield from map(place, itertools.islice(batches, whole))

@@ -1,7 +1,7 @@
 """What an engine needs of one model's step.
 
 `research.value_and_grad` cuts a step into the part before the gradient and the part after it. A run
-states the roles of its arrays, and its `Learner` is a `LocalUpdate`. A user's step gets them by
+states the roles of its arrays, and its `RunStep` is a `LocalUpdate`. A user's step gets them by
 proof, and becomes a `ProvenUpdate`. An engine does not know which of the two it has.
 """
 
@@ -12,9 +12,9 @@ import jax
 from jax.sharding import Mesh
 
 from research.base import Tree
-from research.learner.state import Batch, Begun, Hooks, OfReplicas, StepMetrics, Sums, TrainState
 from research.parallel.compiling.program_inputs import ProgramInputs
 from research.parallel.layer_stacks.paths import StackedLists
+from research.recipe.state import Batch, Begun, Hooks, OfReplicas, StepMetrics, Sums, TrainState
 
 SHARED = "shared"
 """The entry of a batch that has no examples, if there is one. Every model gets all of it."""

@@ -4,7 +4,7 @@
     parameters, state, frozen        TreeModel       TreeModule, with one variable for each array
     loss(parameters, batch, ...)     TreeLoss        SummedLoss(module, batch, context)
 
-A user's loss returns a mean, but a learner adds up the sums and counts of its microbatches and
+A user's loss returns a mean, but a run adds up the sums and counts of its microbatches and
 devices. `SummedLoss.__call__` has the steps from one to the other.
 
 A further argument of the loss gets its role in `_role_by_name`, and its value in
@@ -42,7 +42,6 @@ from research.data.arrays import InMemory
 from research.data.trees import as_tree
 from research.errors import UserError
 from research.hosts.group.log import inform_once
-from research.learner import Batch, Learner
 from research.losses.loss import OWN_COUNT, RESERVED, Objective, scaled
 from research.losses.means import Count, Finding, Formulas, find_counts
 from research.losses.objective import Context, FunctionObjective, function_name
@@ -54,6 +53,7 @@ from research.parallel.library.losses.trees import hide_static, named_leaves, re
 from research.parallel.library.losses.user_loss import KEY_NAMES, Arguments, Others, UserLoss
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.axis_names import annotations_of
+from research.recipe import Batch, RunStep
 
 PARTS = ("parameters", "frozen", "state")
 """The user's trees, in the order in which they get their paths."""
@@ -209,21 +209,21 @@ class TreeModel:
                 "all members start from the same parameters: give `from_loss` a function of a key "
                 "that returns them, so that each member has its own"
             )
-        return self._placed("parameters", engine.single.shapes, engine.single.shards)
+        return self._placed("parameters", engine.single.built.shapes, engine.single.shards)
 
-    def place_frozen(self, learner: Learner) -> None:
-        """Lets `learner` read the given frozen weights from the host."""
-        frozen = learner.frozen
+    def place_frozen(self, single: RunStep) -> None:
+        """Lets a run read the given frozen weights from the host."""
+        frozen = single.built.frozen
         from_build = frozen.read
         frozen.read = lambda: (
-            self._placed("frozen", learner.shapes, frozen.abstract) or from_build()
+            self._placed("frozen", single.built.shapes, frozen.abstract) or from_build()
         )
 
     def _placed(self, part: str, module: TreeModule, abstract: Tree) -> Tree:
-        """Returns the given arrays of a `part`, sharded like the `abstract` ones of a learner.
+        """Returns the given arrays of a `part`, sharded like the `abstract` ones of a run.
 
         `build` would return them as constants of a program, which every device holds whole. None
-        leaves them to `build` all the same: if a function creates them, or the learner stacks them.
+        leaves them to `build` all the same: if a function creates them, or the run stacks them.
         """
         given = getattr(self, part)
         if not isinstance(given, InMemory):
@@ -553,7 +553,7 @@ class _Counts:
             count = jax.lax.stop_gradient(self.returned_count)
         elif kind is Count.COMPUTED:
             count = self._formulas.count_of([*self.kinds].index(name), *self.arguments[1:])
-        # A sum of weights can be negative, but a learner divides only by positive counts.
+        # A sum of weights can be negative, but a run divides only by positive counts.
         return jnp.abs(jnp.asarray(self.rows if count is None else count, jnp.float32))
 
     @cached_property

@@ -1,9 +1,9 @@
 """Shows an Optax optimizer the user's own tree, which its masks and labels describe.
 
-A learner keeps parameters, gradients and moments as nested dicts, so that they are sharded and
+A run keeps parameters, gradients and moments as nested dicts, so that they are sharded and
 stacked alike. So each call of the optimizer converts its arguments, and then its results:
 
-    the learner has       ScaleByAdamState(count, mu={"weights": {0: a}}, ...)
+    the run has           ScaleByAdamState(count, mu={"weights": {0: a}}, ...)
     the optimizer gets    ScaleByAdamState(count, mu=Line(weights=[a]), ...)
 """
 
@@ -28,14 +28,14 @@ class _Layouts(NamedTuple):
 
     of_user: Tree
     """The user's tree, with None in the place of everything that does not train."""
-    of_learner: Tree
+    of_run: Tree
 
-    def on_learner_trees(self, method: Callable[..., Tree]) -> Callable[..., Tree]:
-        """Returns an optimizer's `init` or `update` as a function of the learner's trees."""
+    def on_run_trees(self, method: Callable[..., Tree]) -> Callable[..., Tree]:
+        """Returns an optimizer's `init` or `update` as a function of the run's trees."""
 
         def call(*trees: Tree, **extra: Tree) -> Tree:
-            arguments = [_converted(tree, self.of_learner, self.of_user) for tree in trees]
-            return _converted(method(*arguments, **extra), self.of_user, self.of_learner)
+            arguments = [_converted(tree, self.of_run, self.of_user) for tree in trees]
+            return _converted(method(*arguments, **extra), self.of_user, self.of_run)
 
         return call
 
@@ -56,8 +56,8 @@ def on_user_tree(optimizer: Optimizer, module: TreeModule) -> Optimizer:
         if not isinstance(built, optax.MultiSteps):
             built = optax.with_extra_args_support(built)
         return optax.GradientTransformationExtraArgs(
-            init=layouts.on_learner_trees(built.init),
-            update=layouts.on_learner_trees(built.update),
+            init=layouts.on_run_trees(built.init),
+            update=layouts.on_run_trees(built.update),
         )
 
     return replace(optimizer, function=function)
@@ -71,7 +71,7 @@ def _layouts_of(module: TreeModule) -> _Layouts:
     ]
     return _Layouts(
         of_user=restore_static(places.structure.unflatten(numbers), as_none=True),
-        of_learner=nested({places.paths[number]: number for number in jax.tree.leaves(numbers)}),
+        of_run=nested({places.paths[number]: number for number in jax.tree.leaves(numbers)}),
     )
 
 

@@ -17,7 +17,6 @@ from research.data.source import map_arrays, read_rows
 from research.data.streams import Stream
 from research.errors import UserError
 from research.hosts.group.processes import on_process_0
-from research.learner import Batch, Learner
 from research.parallel.gradients.padding_probe import (
     LEAST_SHARE,
     Probe,
@@ -27,6 +26,7 @@ from research.parallel.gradients.padding_probe import (
 from research.parallel.jaxprs.surroundings import Padding
 from research.parallel.padding.program import LENGTHS
 from research.parallel.spmd.layout import BatchLayout
+from research.recipe import Batch, RunStep
 
 FIRST_LOOK = 16
 """Number of examples that show whether the data are dense."""
@@ -34,29 +34,31 @@ MOST_PROBED = 256
 """Number of examples that a probe reads. A larger batch repeats them."""
 
 
-def saving_of_run(learner: Learner, train: Source, rows: int) -> Saving:
+def saving_of_run(single: RunStep, train: Source, rows: int) -> Saving:
     """Returns what batches of so many `rows` can save. All processes must call it."""
-    mesh = learner.mesh
-    shapes = learner.specification.batch(rows)
+    mesh = single.mesh
+    shapes = single.built.specification.batch(rows)
     sizes = [size for leaf in jax.tree.leaves(shapes) for size in leaf.shape[1:] if size in LENGTHS]
-    work = learner.structure.num_parameters * rows * max(sizes, default=0)
-    can_run = mesh.devices.flat[0] in jax.devices() and not learner.compiler.renames_axes
-    if not (can_run and is_worth_probing(work, shapes, mesh, learner.compute.dtype)):
+    work = single.built.structure.num_parameters * rows * max(sizes, default=0)
+    can_run = mesh.devices.flat[0] in jax.devices() and not single.renames_axes
+    if not (can_run and is_worth_probing(work, shapes, mesh, single.built.compute.dtype)):
         return Saving(Padding.COMPUTED)
     if not on_process_0(lambda: _looks_padded(_sample(train, FIRST_LOOK))):
         return Saving(Padding.COMPUTED)
 
     def gradients(batch: Batch) -> Tree:
         # A buffer may hold a mask. No weight does, and pretrained ones are slow to read.
-        parameters, buffers = learner.start()
-        with learner.frozen.replaced(jax.tree.map(jnp.ones_like, learner.frozen.abstract)):
-            return learner.gradients(parameters, buffers, batch, jax.random.key(0))
+        parameters, buffers = single.start()
+        with single.built.frozen.replaced(
+            jax.tree.map(jnp.ones_like, single.built.frozen.abstract)
+        ):
+            return single.gradients(parameters, buffers, batch, jax.random.key(0))
 
     examples = _sample(train, min(rows, MOST_PROBED))
     layout = BatchLayout.of(NamedSharding(mesh, PartitionSpec()), rows)
     batch = layout.place(map_arrays(lambda x: x[np.arange(rows) % len(x)], examples))
     try:
-        with jax.set_mesh(mesh), learner.compiler.tracing():
+        with jax.set_mesh(mesh), single.compilation.tracing():
             probe = Probe(gradients, is_of_replica=True)
             # Examples that the probe has repeated would seem to share all their tokens.
             probe.may_share = len(jax.tree.leaves(examples)[0]) >= rows

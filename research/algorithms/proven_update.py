@@ -20,8 +20,15 @@ from jax.sharding import NamedSharding, PartitionSpec
 from research.algorithms.local_update import SHARED
 from research.base import Tree
 from research.errors import UserError
-from research.learner.placed_model import shardings_of
-from research.learner.state import (
+from research.losses.loss import mean_loss
+from research.parallel.compiling.program_inputs import ProgramInputs
+from research.parallel.layer_stacks.paths import NO_LISTS
+from research.parallel.local_steps.local_step import LocalStep, OnGradients, Selection
+from research.parallel.spmd.fsdp import shardings_of
+from research.parallel.spmd.layout import abstract
+from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
+from research.parallel.steps.modules import merge_modules
+from research.recipe.state import (
     Batch,
     Begun,
     Hooks,
@@ -31,13 +38,6 @@ from research.learner.state import (
     TrainState,
     as_it_is,
 )
-from research.losses.loss import mean_loss
-from research.parallel.compiling.program_inputs import ProgramInputs
-from research.parallel.layer_stacks.paths import NO_LISTS
-from research.parallel.local_steps.local_step import LocalStep, OnGradients, Selection
-from research.parallel.spmd.layout import abstract
-from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
-from research.parallel.steps.modules import merge_modules
 
 EXAMPLES = "examples"
 """The entry of a batch with the arrays [examples, ...], by their numbers among the inputs."""

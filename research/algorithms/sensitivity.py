@@ -22,12 +22,12 @@ from research.algorithms.engine import State
 from research.algorithms.programs import INIT
 from research.algorithms.training import Training
 from research.base import Tree
-from research.learner import Batch
 from research.losses.function import random_like
 from research.models.specification import Specification
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import BatchLayout, constrain
 from research.privacy.exact_noise import Grid
+from research.recipe import Batch
 
 EXAMPLES = 3
 """Number of examples that are left out, one at a time."""
@@ -72,7 +72,7 @@ def excess_influence(
     if not hasattr(engine, "clipping"):
         return None
     clipping: Clipping = engine.clipping(training.rows_at_once)
-    read = read or partial(_synthetic_examples, engine.single.specification)
+    read = read or partial(_synthetic_examples, engine.single.built.specification)
     rows = read(clipping.layout.local_rows)
     shape = np.shape(rows.get("weights", clipping.layout.local_rows))
     with jax.set_mesh(engine.mesh):

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jax.tree_util import DictKey, KeyPath
 
 from research.base import Tree
-from research.learner import Learner
+from research.recipe import RunStep
 
 
 @dataclass(frozen=True)
@@ -24,11 +24,11 @@ class SentPart:
     """Paths of the parameters that are not sent."""
 
     @classmethod
-    def of(cls, learner: Learner) -> Self:
+    def of(cls, single: RunStep) -> Self:
         """Returns the parameters that the optimizer or `after_step` changes."""
-        assigned, _ = learner.after_step.changes  # such as the moving average in a teacher
+        assigned, _ = single.after_step.changes  # such as the moving average in a teacher
         is_assigned = dict(jax.tree.leaves_with_path(assigned))
-        masks = jax.tree.leaves_with_path(learner.fixed)
+        masks = jax.tree.leaves_with_path(single.fixed)
         frozen = frozenset(path for path, mask in masks if mask is True and not is_assigned[path])
         return cls(frozen) if len(frozen) < len(masks) else cls()  # exchanges need an array
 

@@ -1,4 +1,4 @@
-"""What an algorithm gets from a run: the settings, the data, and the learner of one model."""
+"""What an algorithm gets from a run: the settings, the data, and the step of one model."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -10,13 +10,7 @@ import optax
 
 from research.data import Dataset
 from research.errors import UserError
-from research.learner import Learner, ModelConfig
-from research.learner.analysis import Analysis
-from research.learner.objectives import Turns
 from research.losses import CrossEntropy, Objective
-from research.models.specification import Specification
-from research.models.wrapping.any_module import Structure
-from research.models.wrapping.building import abstract_module
 from research.optimizers import Optimizer, is_schedule_free
 from research.optimizers.groups import freezes
 from research.optimizers.mup.running import NO_MUP, RunningMuP
@@ -26,6 +20,8 @@ from research.parallel.library.choice.widths import Forward, Workload
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.offload import Offload
 from research.privacy import StepKeys
+from research.recipe import BuiltModel, ModelConfig, RunPlan, RunStep
+from research.recipe.objectives import Turns
 
 
 class Setup(NamedTuple):
@@ -77,31 +73,37 @@ class Setup(NamedTuple):
         """Returns the estimate by which models or examples run side by side."""
 
         def forward() -> Forward:
-            specification = self._specification()
-            structure = Structure(abstract_module(self.model, specification))
-            analysis = Analysis(structure, self.loss, specification, self.mesh)
-            trace = analysis.trace(True)
+            model = self._built_model()
+            trace = model.trace(True)
             batch = jax.tree.leaves(trace.as_inputs(trace.program.invars).batch)
-            return Forward(trace.program, batch, analysis.rows)
+            return Forward(trace.program, batch, model.rows)
 
         return Workload(forward, self.mesh)
 
-    def _specification(self) -> Specification:
+    def _built_model(self) -> BuiltModel:
         specification = self.data.specification
-        return replace(specification, example=specification.example_of(self.data.unit))
+        return BuiltModel(
+            self.model,
+            replace(specification, example=specification.example_of(self.data.unit)),
+            self.loss,
+            self.mesh,
+            self.seed,
+            self.independent_examples,
+            self.loss_by_microbatch,
+        )
 
-    def learner(
+    def run_step(
         self,
         schedule: optax.Schedule | None = None,
         rate: optax.Schedule | None = None,
         outside: tuple[str, ...] = ("replica",),
         any_order: bool = False,
-    ) -> Learner:
-        """Returns the learner of one model. The algorithm uses the mesh axes `outside` itself.
+    ) -> RunStep:
+        """Returns the step of one model. The algorithm uses the mesh axes `outside` itself.
 
         `schedule` replaces the learning-rate schedule of the optimizer. `rate` replaces only the
         factor of the updates, while `schedule` is still logged as the learning rate. With
-        `any_order`, the algorithm leaves the rows of stacks to the learner.
+        `any_order`, the algorithm leaves the rows of stacks to that step.
         """
         # Only these updates give the same result for any `LayerOrder` of the stacks.
         is_plain_update = self.after_step is None and not isinstance(self.loss, Turns)
@@ -119,33 +121,31 @@ class Setup(NamedTuple):
             update = shared(lambda own: extended(own.build(self.steps, rate or schedule)).update)
             optimizer = optax.GradientTransformationExtraArgs(optimizer.init, update)
             logged = schedule or shared(lambda own: own.known_learning_rate(self.steps))
-        learner = Learner(
-            self.model,
-            self._specification(),
-            optimizer,
-            logged,
+        plan = RunPlan(
             self.mesh,
-            self.seed,
-            self.optimizer.microbatches,
-            self.pipeline,
-            outside,
-            self.loss,
-            partial(freezes, getattr(self.optimizer, "rate_factors", {})),
-            self.optimizer.skip_non_finite,
-            self.after_step,
-            self.zero,
-            any_order,
-            self.shard_over_context,
-            self.mup,
-            self.batch_size,
-            self.offload,
+            batch_size=self.batch_size,
+            microbatches=self.optimizer.microbatches,
+            pipeline=self.pipeline,
+            zero=self.zero,
+            shard_over_context=self.shard_over_context,
+            offload=self.offload,
+            outside=outside,
+            any_order=any_order,
         )
-        learner.inputs = inputs
-        learner.analysis.independent_examples = self.independent_examples
-        learner.analysis.loss_by_microbatch = self.loss_by_microbatch
-        if outside and is_schedule_free(learner.abstract_state.optimizer):
+        single = RunStep(
+            self._built_model(),
+            plan,
+            optimizer,
+            learning_rate=logged,
+            is_fixed=partial(freezes, getattr(self.optimizer, "rate_factors", {})),
+            skips=self.optimizer.skip_non_finite,
+            after_step=self.after_step,
+            mup=self.mup,
+            inputs=inputs,
+        )
+        if outside and is_schedule_free(single.abstract_state.optimizer):
             raise UserError(
                 "a schedule-free optimizer evaluates other parameters than it trains, and this "
                 "algorithm does not know them: use --algorithm synchronous, or another optimizer"
             )
-        return learner
+        return single

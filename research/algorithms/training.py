@@ -25,9 +25,6 @@ from research.data.texts.client_texts import ClientWindows, ScoredOnce
 from research.errors import UserError
 from research.hosts.launcher.supervision import expect_slow_steps
 from research.hosts.system.cpu import release_freed_memory
-from research.learner import Batch, StepMetrics, num_rows
-from research.learner.evaluation.totals import Sums, evaluate, sums_of
-from research.learner.objectives import parts_of_evaluation
 from research.losses import CrossEntropy
 from research.losses.loss import TargetLoss
 from research.losses.objective import FunctionObjective
@@ -38,6 +35,10 @@ from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost, Padding
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import BatchLayout, abstract, shared_batch
 from research.privacy import Account
+from research.recipe import Batch, StepMetrics, num_rows
+from research.recipe.evaluation.one_model import affordable_rows, evaluates_microbatches
+from research.recipe.evaluation.totals import Sums, evaluate, sums_of
+from research.recipe.objectives import parts_of_evaluation
 
 EVALUATION_BYTES = 2**32
 """Limit of all intermediate results of a split that is evaluated at once. Few of them live long."""
@@ -91,11 +92,11 @@ class Training:
     @property
     def deterministic(self) -> bool:
         """Whether programs for GPUs are compiled to give the same bits in every run."""
-        return self.engine.single.compiler.deterministic
+        return self.engine.single.compilation.deterministic
 
     @deterministic.setter
     def deterministic(self, value: bool) -> None:
-        self.engine.single.compiler.deterministic = value
+        self.engine.single.compilation.deterministic = value
 
     # Batches --------------------------------------------------------------------------------------
 
@@ -244,7 +245,7 @@ class Training:
     def evaluated_at_once(self, source: Source, limit: int) -> np.ndarray:
         """Returns the examples of an evaluation, if its loss is only right for a single batch and
         they fill several. Otherwise the result is empty."""
-        loss, rows = self.engine.single.loss, self.evaluation_layout.count
+        loss, rows = self.engine.single.built.loss, self.evaluation_layout.count
         chosen = np.asarray(evaluated_examples(len(source), rows, limit))
         is_unknown = isinstance(loss, FunctionObjective) and loss.traits.has_unknown_count
         return chosen if is_unknown and len(chosen) > self.evaluation_part.count else chosen[:0]
@@ -252,7 +253,7 @@ class Training:
     @property
     def most_at_once(self) -> int:
         """The largest number of examples that one device evaluates in a single batch."""
-        return EVALUATION_BYTES // self.engine.single.traits.bytes_per_example
+        return EVALUATION_BYTES // self.engine.single.built.traits.bytes_per_example
 
     def scored(self, source: Source) -> Source:
         """Returns `source` as evaluations read it: each token of a client's text counts once."""
@@ -278,15 +279,15 @@ class Training:
     def evaluation_part(self) -> BatchLayout:
         """The part of an evaluation's batch that is computed at once. It needs no more memory than
         a training step."""
-        layout, learner = self.evaluation_layout, self.engine.single
-        if layout.count <= self.rows_at_once or learner.loss.compares_examples:
+        layout, single = self.evaluation_layout, self.engine.single
+        if layout.count <= self.rows_at_once or single.built.loss.compares_examples:
             return layout
-        if learner.evaluates_microbatches or learner.loss.is_unproven:
+        if evaluates_microbatches(single) or single.built.loss.is_unproven:
             return layout
         devices = layout.count // layout.sharding.shard_shape((layout.count,))[0]
         if self.setup.mesh.shape["stage"] > 1:  # a pipeline divides each part again
-            devices *= learner.microbatches
-        affordable = learner.affordable_rows(self.rows_at_once)
+            devices *= single.plan.microbatches
+        affordable = affordable_rows(single, self.rows_at_once)
         parts = parts_of_evaluation(layout.count, devices, affordable)
         return BatchLayout.of(layout.sharding, layout.count // parts)
 

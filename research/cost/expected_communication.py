@@ -103,12 +103,12 @@ def _parameters(step: Step, passes: Passes) -> Iterator[Expected]:
     """Yields the all-gathers of parameters, and the reductions of their gradients."""
     gathered = scattered = 0.0
     summed: dict[tuple[str, ...], float] = {}  # bytes by the axes that they are summed over
-    frozen = dict(jax.tree_util.tree_leaves_with_path(step.single.frozen.abstract))
+    frozen = dict(jax.tree_util.tree_leaves_with_path(step.single.built.frozen.abstract))
     gathers_once, sent = (
-        step.single.zero < 3,
-        dict(jax.tree.leaves_with_path(step.single.sent_shards)),
+        step.single.layout.zero < 3,
+        dict(jax.tree.leaves_with_path(step.single.layout.sent)),
     )
-    sharding = step.among("fsdp", "context") if step.single.shard_over_context else ("fsdp",)
+    sharding = step.among("fsdp", "context") if step.single.plan.shard_over_context else ("fsdp",)
     shards = math.prod(step.mesh[axis] for axis in sharding)
     for path, leaf in jax.tree_util.tree_leaves_with_path(step.weights):
         split = axes_of_spec(leaf.sharding.spec)
@@ -246,7 +246,7 @@ def _layers(step: Step, passes: Passes) -> Iterator[Expected]:
     remat = first_policy(model.remat)  # of two policies, it usually sends more
     runs = LayerRuns(mesh, passes.forward, passes.backward, remat)
     if mesh["tensor"] > 1 and not model.experts and model.sequence_parallel:
-        gathers_again = bool(step.among("fsdp", "stage")) and step.single.zero == 3
+        gathers_again = bool(step.among("fsdp", "stage")) and step.single.layout.zero == 3
         is_checkpoint = remat in REMAT_POLICIES or gathers_again
         ends = (passes.embeds + passes.embeds_back) * (mesh["stage"] == 1)
         yield from runs.split_tokens(step.activation, is_checkpoint, ends)
@@ -267,7 +267,7 @@ def _layers(step: Step, passes: Passes) -> Iterator[Expected]:
         query = head * model.heads // mesh["tensor"]
         yield from runs.context(is_ring, query, head * heads, step.itemsize)
     if mesh["expert"] > 1:
-        (sequence,), k, further = step.single.specification.shape, model.experts_per_token, 0
+        (sequence,), k, further = step.single.built.specification.shape, model.experts_per_token, 0
         if model.capacity_factor is not None:
             rows = capacity_of(model.capacity_factor, sequence, k, model.experts) * model.experts
             rows *= step.tokens // sequence

@@ -265,10 +265,10 @@ def inspect(
         single.mesh,
         step.state.parameters,
         _held(step),
-        stages=single.pipeline,
-        zero=single.zero,
+        stages=single.passes.stages,
+        zero=single.layout.zero,
         recomputes=step.recomputes,
-        deterministic=single.compiler.deterministic,
+        deterministic=single.compilation.deterministic,
         is_narrow=step.itemsize == 2,
         expected=expected(step),
         needs=step.engine.needs(),
@@ -276,7 +276,7 @@ def inspect(
     )
     found = read_step(compiled, facts, hardware)
 
-    units = load.examples * (single.specification.shape[0] if unit == "tokens" else 1)
+    units = load.examples * (single.built.specification.shape[0] if unit == "tokens" else 1)
     model_flops = formula_flops(step)
     utilization = found.utilization
     if found.time and hardware and model_flops:
@@ -285,7 +285,7 @@ def inspect(
     has_attention = isinstance(step.model, HasFlopsFormula) and step.model.summed_attention_width()
     return replace(
         found,
-        parameters=sum(leaf.size for leaf in jax.tree.leaves(single.own_shapes)),
+        parameters=sum(leaf.size for leaf in jax.tree.leaves(single.built.own_shapes)),
         attention=found.attention or ("xla" if has_attention else None),
         unit=unit,
         flops=found.flops / units,
@@ -302,18 +302,18 @@ def _held(step: Step) -> Held:
     state = step.state
     single = step.single
     parameters = bytes_on_device(state.parameters)
-    frozen = bytes_on_device(single.frozen.abstract)
+    frozen = bytes_on_device(single.built.frozen.abstract)
     held = Held(
         stored=parameters + frozen,
         state=bytes_on_device(state) + frozen,
         gradients=parameters,
         optimizer=bytes_on_device(state.optimizer),
     )
-    if single.zero == 3:
+    if single.layout.zero == 3:
         return held
-    sums = single.shards if single.microbatches > 1 else single.sent_shards
+    sums = single.shards if single.plan.microbatches > 1 else single.layout.sent
     stored = jax.tree.leaves(single.abstract_state.parameters)
-    pairs = zip(jax.tree.leaves(single.sent_shards), stored, strict=True)
+    pairs = zip(jax.tree.leaves(single.layout.sent), stored, strict=True)
     sent = [shard for shard, weight in pairs if fsdp_axes(weight)]
     return held._replace(
         gathered=bytes_per_device(without_fsdp(sent)),
@@ -499,7 +499,7 @@ def formula_flops(step: Step) -> float | None:
     model = step.model
     if not isinstance(model, HasFlopsFormula):
         return None
-    active = model.active_parameters(step.single.own_shapes)
-    frozen = sum(leaf.size for leaf in jax.tree.leaves(step.single.structure.frozen))
-    context = step.single.specification.shape[0]
+    active = model.active_parameters(step.single.built.own_shapes)
+    frozen = sum(leaf.size for leaf in jax.tree.leaves(step.single.built.structure.frozen))
+    context = step.single.built.specification.shape[0]
     return 6 * active + 4 * frozen + 12 * model.summed_attention_width() * context

@@ -10,13 +10,13 @@ from flax import nnx
 from flax.traverse_util import flatten_dict, unflatten_dict
 
 from research.algorithms import Engine
-from research.learner import Learner
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Settings, find_blocks, settings_of
 from research.models.wrapping.pipeline_stages import StagedLayers
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks
 from research.parallel.spmd.layout import LAYOUT, axes_of_spec, path_text
+from research.recipe import RunStep
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Step:
         return cls(engine, model, engine.rows_of_a_model(batch), pipeline)
 
     @property
-    def single(self) -> Learner:
+    def single(self) -> RunStep:
         """The functions of one model."""
         return self.engine.single
 
@@ -68,19 +68,19 @@ class Step:
 
     @property
     def microbatches(self) -> int:
-        return self.single.microbatches
+        return self.single.plan.microbatches
 
     @property
     def tokens(self) -> int:
         """Number of tokens in a microbatch on one device."""
-        mesh, (sequence,) = self.mesh, self.single.specification.shape
+        mesh, (sequence,) = self.mesh, self.single.built.specification.shape
         parts = self.microbatches * math.prod(mesh[axis] for axis in self.axes_of_batch)
         return self.batch // parts * sequence // mesh["context"]
 
     @property
     def shares_loss(self) -> bool:
         """Whether each stage computes the loss of some tokens, and not the last one of all."""
-        return self.single.pipeline is None or self.single.pipeline.shares_loss
+        return self.single.passes.stages is None or self.single.passes.stages.shares_loss
 
     @property
     def head_passes(self) -> float:
@@ -91,7 +91,7 @@ class Step:
     def itemsize(self) -> int:
         """Bytes per number when devices send parameters, activations or gradients."""
         stated = getattr(self.model, "dtype", "float32")
-        dtype = "bfloat16" if self.single.compute.dtype else stated
+        dtype = "bfloat16" if self.single.built.compute.dtype else stated
         return 4 if self.platform == "cpu" else jnp.dtype(dtype).itemsize
 
     @property
@@ -111,19 +111,19 @@ class Step:
     @property
     def ticks(self) -> Ticks:
         """The tables of the pipeline. Compiling the step may have put them in lockstep."""
-        assert self.single.pipeline is not None
-        return Ticks(self.single.pipeline.schedule)
+        assert self.single.passes.stages is not None
+        return Ticks(self.single.passes.stages.schedule)
 
     @property
     def recomputes(self) -> bool:
         """Whether the backward pass of a layer repeats its forward pass."""
         stated = getattr(self.blocks or self.model, "remat", None)
-        return (self.single.compute.remat or stated) == "full"
+        return (self.single.built.compute.remat or stated) == "full"
 
     @cached_property
     def blocks(self) -> Settings | None:
         """The settings of the `Blocks` that a pipeline would split, if the model has any."""
-        structure = self.single.structure
+        structure = self.single.built.structure
         states = structure.parameters, structure.buffers, structure.frozen
         found = find_blocks(structure.merge(*map(nnx.to_pure_dict, states)))
         return next((each for each in map(settings_of, found.values()) if each.is_staged), None)
@@ -131,14 +131,14 @@ class Step:
     @property
     def staged(self) -> StagedLayers:
         """The stacked layers. A model without any counts as one layer on each stage."""
-        staged = self.single.staged
+        staged = self.single.built.staged
         return staged if staged.length else StagedLayers((LAYERS,), self.mesh["stage"])
 
     @cached_property
     def weights(self) -> dict[str, Any]:
         """The shapes and shardings of the parameters and the frozen weights, as a nested dict. In
         stage 1 of ZeRO, the parameters have the shardings of their gradients."""
-        parts = self.single.shards, self.single.frozen.abstract
+        parts = self.single.shards, self.single.built.frozen.abstract
         return unflatten_dict({k: v for part in parts for k, v in flatten_dict(part).items()})
 
     def is_of_layers(self, path: tuple[Any, ...]) -> bool:

@@ -1,7 +1,7 @@
 """The interface of all objectives and losses. They return a sum and a count, never a mean.
 
 An objective gets the module, the batch and a context. A loss is an objective that needs only the
-outputs of one call of the module, which `research.learner.objectives` makes for it.
+outputs of one call of the module, which `research.recipe.objectives` makes for it.
 
 Sums and counts can be added on any mesh. Local means cannot be averaged if parts of a batch have
 different sizes (an incomplete last batch, masked tokens, microbatches).
@@ -74,7 +74,7 @@ def scaled(weight: jax.Array, term: jax.Array) -> jax.Array:
 
 @dataclass(frozen=True)
 class Objective:
-    """Base of everything that a learner can minimize."""
+    """Base of everything that a run can minimize."""
 
     compares_examples: ClassVar[bool] = False
     """Whether the loss of an example depends on the other examples of the batch."""

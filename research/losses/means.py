@@ -29,8 +29,8 @@ from research.parallel.jaxprs.primitives import CALLS, RANDOM, RESHAPES
 from research.parallel.jaxprs.rewriting import as_function
 from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.microbatches.growth import growth_of_results
-from research.parallel.microbatches.mixing import row_axes
 from research.parallel.microbatches.row_sums import RowSums
+from research.parallel.microbatches.rows import row_axes
 from research.parallel.microbatches.tracing import BatchFunction, traced_of
 
 PASSING = (

@@ -1,7 +1,7 @@
 """Weights that training does not change, such as those of a pretrained model below its adapters.
 
 They are no parameters, which algorithms average, send and save. They are no buffers either, which
-steps change. No algorithm knows of them: `research.learner.placed_model` passes them to every
+steps change. No algorithm knows of them: `research.recipe.programs` passes them to every
 compiled function as a first argument that its callers do not see.
 """
 

@@ -21,10 +21,6 @@ matmul with a parameter is an output layer.
 `at_owners` serves optimizers whose state consists of matrices, such as the preconditioners of SOAP
 and Shampoo. The owner of a matrix keeps all of its state. So a step only sends gradients to the
 owners, and updates back (`research/parallel/weight_rules/optimizer_sharding.py`).
-
-In `research inspect python_stdlib --model.layers 8 --mesh.data 1 --mesh.fsdp 8`, compiled for CPUs,
-a device sends 17.0 MB per step with AdamW, and 18.4 MB with `--optimizer muon`. With optax's Muon,
-which has no owners there, it sends 83.5 MB.
 """
 
 import itertools
@@ -52,6 +48,7 @@ from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.optimizer_sharding import (
+    AT_OWNERS,
     gather_matrices,
     parameter_layout,
     scatter_matrices,
@@ -528,7 +525,8 @@ def on_matrices(function: Callable[[jax.Array], jax.Array], tree: Tree) -> Tree:
         form = MatrixForm(path, array)
         return form.from_owners(function(form.to_owners(array)))
 
-    return jax.tree_util.tree_map_with_path(result, tree)
+    with jax.named_scope(AT_OWNERS):
+        return jax.tree_util.tree_map_with_path(result, tree)
 
 
 def with_parameter_layout(
@@ -591,6 +589,7 @@ def at_owners(
         states = [init(MatrixForm(path, leaf).matrices(leaf)) for path, leaf in leaves]
         return OwnersState(jnp.zeros((), jnp.int32), _by_field(states, structure))
 
+    @jax.named_scope(AT_OWNERS)
     def update_all(gradients: Tree, state: OwnersState, _: Tree = None) -> tuple[Tree, OwnersState]:
         leaves, structure = jax.tree_util.tree_flatten_with_path(gradients)
         steps = state.steps + 1

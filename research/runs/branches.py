@@ -30,10 +30,10 @@ from research.errors import Diverged, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform, log, print_summary, spinner, warn_of_failure
 from research.hosts.group.processes import barrier, count, is_first, on_process_0
-from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.privacy.origins import without_ledger
+from research.recipe.state import as_weights
 from research.run_folder.opening import locked, newest_folder
 from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage import digests
@@ -483,8 +483,8 @@ def _has_other_state(run_setup: RunSetup, folder: RunFolder, saved: Experiment, 
         return False
     if (saved.model, saved.algorithm) != (experiment.model, experiment.algorithm):
         return True  # other widths or numbers of replicas may look like other rounds of layers
-    learner = run_setup.training.engine.single
-    return bool(Translation(stored, abstract, lambda: learner.descriptions).misfits)
+    single = run_setup.training.engine.single
+    return bool(Translation(stored, abstract, lambda: single.descriptions).misfits)
 
 
 def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
@@ -534,7 +534,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
         )
     with jax.set_mesh(run_setup.mesh):
         weights = translation(weights, wanted, is_module=True).read()
-        if engine.single.offload:
+        if engine.single.plan.offload:
             state = training.programs.init_in_pieces(weights)
         else:
             state = compile_on_all_processes(training.programs.init.lower(weights))(weights)
@@ -570,7 +570,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
 
 
 def _has_optimizer(engine: Engine, state: Any) -> bool:
-    """Returns whether `state.optimizer` is that of the learner, once or for each model."""
+    """Returns whether `state.optimizer` is that of the run's step, once or for each model."""
     single = engine.single.abstract_state.optimizer
     return by_path(getattr(state, "optimizer", None)).keys() == by_path(single).keys()
 

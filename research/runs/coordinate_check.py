@@ -244,7 +244,7 @@ class _Copy:
         self._stepper = Stepper(without_kernels(constant))
         examples = self._stepper._setup.data.train
         batch = read_rows(examples, np.arange(min(EXAMPLES, len(examples))))
-        loss = self._stepper._probe.learner.loss
+        loss = self._stepper._probe.single.built.loss
         self._has_outputs = isinstance(loss, Loss)
         structure = self._structure()
         self._initial_weights = to_host(jax.tree.leaves(nnx.to_pure_dict(structure.parameters)))
@@ -289,7 +289,7 @@ class _Copy:
         probe = self._stepper._probe
         with jax.set_mesh(self._stepper._setup.mesh):
             state = probe.model(self._stepper.state)
-            return Structure(probe.learner.module(state.parameters, state.buffers))
+            return Structure(probe.single.module(state.parameters, state.buffers))
 
     def _graph(self) -> Recording:
         """Runs the program with the present weights. Dropout has the same masks in every run."""

@@ -439,11 +439,11 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     _ = setup.training.batches  # raises UserError if the data is too small
     if (place := setup.experiment.run.initialize_from) is not None:
         check_tokenizer(place, setup.data)
-        learner = setup.training.engine.single
-        check_initial_layers(setup.experiment, learner, setup.given_weights())
+        single = setup.training.engine.single
+        check_initial_layers(setup.experiment, single, setup.given_weights())
         model = setup.experiment.model
         if isinstance(model, ConvertedConfig) and is_hugging_face(place):
-            architecture = model.architecture(learner.specification)
+            architecture = model.architecture(single.built.specification)
             on_process_0(lambda: architecture.compare(find_model(place)))
     check_repeated_examples(setup)
     check_examples(setup)

@@ -75,7 +75,7 @@ def load_and_export(folder: Path) -> None:
     setup = prepare(Experiment(model.config(), data, run=run, mesh=mesh, adapter=LoRA()))
     engine = setup.training.engine
     with jax.set_mesh(setup.mesh):
-        jax.block_until_ready(engine.single.frozen.values)
+        jax.block_until_ready(engine.single.built.frozen.values)
         loaded = peak()
         parameters = unmerged(engine.model(setup.training.programs.init()))
     huggingface.export(model.config(), setup.data.specification, parameters, folder / "export")

@@ -141,10 +141,10 @@ def test_a_random_mask_is_counted_with_the_key_of_its_loss():
         return (mask * w * batch[1]).sum() / mask.sum(), {"count": mask.sum()}
 
     stepper = stepper_of(loss, has_aux=True)
-    learner = stepper._training.engine.single
-    with jax.set_mesh(learner.mesh):
+    single = stepper._training.engine.single
+    with jax.set_mesh(single.mesh):
         arrays = stepper.state.parameters, {}, dict(stepper.next_batch()), jax.random.key(1)
-        totals = learner.jit(learner.gradients)(*arrays)[1].totals
+        totals = single.jit(single.gradients)(*arrays)[1].totals
     assert totals.targets not in (0, 8, 32)
     close(totals.metrics["count"], totals.targets**2)
 

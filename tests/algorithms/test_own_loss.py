@@ -243,7 +243,7 @@ def test_state_frozen_weights_metrics_and_the_masks_of_optax():
     close(line.weights, [w - 2.5 * RATE * x.mean(axis=0) @ base, w])
     close(state["sum"], 1 + 2 * x.mean())
     assert max(array.ndim for array in jax.tree.leaves(stepper.state)) == 1
-    [placed] = jax.tree.leaves(stepper._training.engine.single.frozen.values)
+    [placed] = jax.tree.leaves(stepper._training.engine.single.built.frozen.values)
     assert placed.addressable_shards[0].data.size == base.size // 2
 
 

@@ -10,7 +10,7 @@ import jax
 from research.algorithms import Algorithm, Synchronous
 from research.algorithms.programs import EVALUATE
 from research.experiment import Experiment, MeshConfig, PipelineConfig, RunConfig, ShardingConfig
-from research.learner.evaluation.totals import sums_of
+from research.recipe.evaluation.totals import sums_of
 from research.runs.preparation.prepare import prepare
 from research.tools.checks import laws
 from research.tools.checks.trial import Steps

@@ -13,6 +13,9 @@ from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.kernels import log_normalizer
+from research.recipe.evaluation.one_model import (
+    loss_chunks,
+)
 from tests.laws.models import MESHES, MODELS, PIPELINES, SMALL, Case, deep
 from tests.laws.run import OF_LARGEST, RELATIVE, Run, largest_error, on_one_device
 from tests.laws.test_communication_of_models import assert_as_stated
@@ -77,7 +80,7 @@ def test_sequence_parallelism_computes_the_same(name: str, place: str) -> None:
 def test_padding_of_chunks_does_not_count() -> None:
     case = SMALL["text"].with_data(context=17, batch=1)
     whole, run = on_one_device(case), Run(case.with_model(max_logits=FEW_LOGITS))
-    assert run.engine.single.loss_chunks(1) == 4
+    assert loss_chunks(run.engine.single, 1) == 4
     assert_equal_traces(run.trace(whole.initial), whole.trace)
     assert run.totals() == pytest.approx(whole.totals, rel=RELATIVE)
 

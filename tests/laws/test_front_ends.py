@@ -13,10 +13,10 @@ import pytest
 from flax import nnx
 
 import research
-from research.learner.placed_model import shardings_of
 from research.parallel.compiling.collectives import collectives
+from research.parallel.spmd.fsdp import shardings_of
 from research.parallel.spmd.layout import batch_sharding, path_text
-from tests.own_models.axes import VOCABULARY, Built, experiment_of, learner_of, token_batch
+from tests.own_models.axes import VOCABULARY, Built, experiment_of, run_step_of, token_batch
 
 WIDTH = 32
 BATCH = token_batch()
@@ -80,12 +80,12 @@ def bytes_by_axis(compiled, mesh):
 
 
 def in_a_run(network, mesh, settings):
-    learner = learner_of(Built(network), mesh, **settings)
-    batch = jax.device_put(BATCH, batch_sharding(learner.mesh, len(BATCH["inputs"])))
-    update = learner.jit(learner.update, out_shardings=(shardings_of(learner.abstract_state), None))
-    with jax.set_mesh(learner.mesh):
-        step = update.lower(learner.abstract_state, batch).compile()
-    return shard_shapes(learner.abstract_state.parameters), bytes_by_axis(step, learner.mesh)
+    single = run_step_of(Built(network), mesh, **settings)
+    batch = jax.device_put(BATCH, batch_sharding(single.mesh, len(BATCH["inputs"])))
+    update = single.jit(single.update, out_shardings=(shardings_of(single.abstract_state), None))
+    with jax.set_mesh(single.mesh):
+        step = update.lower(single.abstract_state, batch).compile()
+    return shard_shapes(single.abstract_state.parameters), bytes_by_axis(step, single.mesh)
 
 
 def in_the_library(network, mesh, settings):

@@ -187,7 +187,7 @@ def assert_pipeline_learns(case: Case, chosen: Pipeline) -> None:
     for leaf, other in zip(*map(jax.tree.leaves, (initial, expected.initial)), strict=True):
         np.testing.assert_allclose(leaf.reshape(other.shape), other, rtol=1e-6, atol=1e-9)
     trace = run.trace(initial, len(expected.trace))
-    rounds = run.engine.single.to_pipeline_layout
+    rounds = run.engine.single.layout.layers.stored
     in_rounds = [
         Step(step.loss, step.state._replace(optimizer=(rounds(step.gradients),)))
         for step in expected.trace

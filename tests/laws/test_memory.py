@@ -198,8 +198,8 @@ def test_the_initialization_of_stages_with_zero_1_gathers_no_stack():
     settings = on("tower", stage=4, fsdp=2) | {"zero": 1, "microbatches": 4}
     setup = research.prepare(research.Experiment(Wide(), data).replace(settings))
     with jax.set_mesh(setup.mesh):
-        learner = setup.training.engine.single
-        start = learner.jit(lambda: learner.start()[0], out_shardings=learner.shardings.parameters)
+        single = setup.training.engine.single
+        start = single.jit(lambda: single.start()[0], out_shardings=single.shardings.parameters)
         assert f"f32[{LAYERS},16,64]" not in start.lower().compile().as_text()
 
 

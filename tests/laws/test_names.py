@@ -25,8 +25,11 @@ from research.algorithms import (
 )
 from research.algorithms.federated.engine.base import ClientPrivacy
 from research.errors import UserError
-from research.learner.findings import findings
 from research.optimizers import OwnOptimizer, ScheduledOptimizer, groups_by_name
+from research.recipe.evaluation.one_model import (
+    exported_parameters,
+)
+from research.recipe.findings import findings
 from tests.laws.run import RELATIVE
 
 WIDTH = 8
@@ -142,10 +145,10 @@ def assert_updates_of(expected, optimizer, layout):
     """Compares two updates of `optimizer` with those of optax's `expected`. Returns its state."""
     form, settings = LAYOUTS[layout]
     setup = research.prepare(BASE.replace(model=Model(form), optimizer=optimizer).replace(settings))
-    learner, gradient = setup.training.engine.single, partial(jax.tree.map, jnp.cos)
+    single, gradient = setup.training.engine.single, partial(jax.tree.map, jnp.cos)
 
     def update(state):
-        return learner.apply_update(state, gradient(state.parameters), None, jnp.float32(1))[0]
+        return single.apply_update(state, gradient(state.parameters), None, jnp.float32(1))[0]
 
     def plain(w, state):
         update = optax.with_extra_args_support(expected).update
@@ -153,8 +156,8 @@ def assert_updates_of(expected, optimizer, layout):
         return optax.apply_updates(w, updates), state
 
     with jax.set_mesh(setup.mesh):
-        update, own = jax.jit(update, out_shardings=learner.shardings), jax.jit(learner.in_order)
-        first = learner.init()
+        update, own = jax.jit(update, out_shardings=single.shardings), jax.jit(single.layout.listed)
+        first = single.init()
         last = update(update(first))
         w, found = jax.device_get((own(first.parameters), own(last.parameters)))
     right, _ = jax.jit(lambda w: plain(*plain(w, expected.init(w))))(w)
@@ -252,21 +255,21 @@ def test_a_schedule_free_optimizer_evaluates_the_average_of_only_its_layers():
     settings = {"learning_rate": 0.1, "schedule": "constant", "clip": None}
     optimizer = research.Optax(name="schedule_free_adamw", rate_factors={"layers/1": 0}, **settings)
     setup = research.prepare(BASE.replace(SCAN, optimizer=optimizer))
-    learner, plain = setup.training.engine.single, optax.contrib.schedule_free_adamw(0.1)
+    single, plain = setup.training.engine.single, optax.contrib.schedule_free_adamw(0.1)
 
     def evaluated(state):
-        w = y = learner.in_order(state.parameters)
+        w = y = single.layout.listed(state.parameters)
         theirs = plain.init(y)
         for _ in range(2):
-            state = learner.apply_update(state, jax.tree.map(jnp.cos, state.parameters), None)[0]
+            state = single.apply_update(state, jax.tree.map(jnp.cos, state.parameters), None)[0]
             updates, theirs = plain.update(jax.tree.map(jnp.cos, y), theirs, y)
             y = optax.apply_updates(y, updates)
         x = optax.contrib.schedule_free_eval_params(theirs, y)
         x["layers"][1] = w["layers"][1]
-        return learner.parameters(learner.trained(state), state.buffers), x
+        return exported_parameters(single, single.trained(state), state.buffers), x
 
     with jax.set_mesh(setup.mesh):
-        found, expected = jax.jit(evaluated)(learner.init())
+        found, expected = jax.jit(evaluated)(single.init())
     jax.tree.map(partial(np.testing.assert_allclose, atol=1e-5), found, expected)
 
 

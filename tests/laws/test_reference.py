@@ -19,10 +19,10 @@ import research
 from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, FedAvg
 from research.data import IID
 from research.errors import UserError
-from research.learner import module_loss
-from research.learner.state import without_shardings
 from research.models.sampling.generation import Sampling
 from research.models.wrapping import any_module
+from research.recipe import loss as module_loss
+from research.recipe.state import without_shardings
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.results.sample import read_tokenizer, sample

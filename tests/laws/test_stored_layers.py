@@ -223,7 +223,9 @@ def test_an_optimizer_ignores_the_order_and_the_padding(name):
         stepper = research.Stepper(experiment, **settings)
         found.append([*map([stepper.step() for _ in range(3)][-1].get, ("loss", "parameter_norm"))])
         assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(stepper.state))
-    assert research.prepare(experiment.replace(**LAYOUTS["both"][1])).training.engine.single.order
+    assert research.prepare(
+        experiment.replace(**LAYOUTS["both"][1])
+    ).training.engine.single.layout.layers.order
     assert found[0] == pytest.approx(found[1], rel=RELATIVE)
 
 

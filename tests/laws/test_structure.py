@@ -5,7 +5,7 @@ The reference is a plain list of layers, in which no array is stacked.
 
 import re
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 
 import jax
 import jax.numpy as jnp
@@ -28,6 +28,9 @@ from research.algorithms import (
 from research.communication import QSGD, Int8, PowerSGD, Sign, TopK
 from research.errors import UserError
 from research.optimizers import OwnOptimizer, groups_by_name, matrix_dimensions
+from research.recipe.evaluation.one_model import (
+    exported_parameters,
+)
 from tests.laws.run import RELATIVE
 
 WIDTH, LAYERS = 16, 4
@@ -231,17 +234,19 @@ def updated(optimizer, **settings):
     if callable(optimizer):
         optimizer = OwnOptimizer(function=optimizer, microbatches=2)
     setup = research.prepare(BASE.replace(optimizer=optimizer, **settings))
-    learner = setup.training.engine.single
+    single = setup.training.engine.single
 
     def update(state):
         gradients = jax.tree.map(lambda w: jnp.exp(3 * w), state.parameters)
-        return learner.apply_update(state, gradients, None, jnp.float32(1))[0]
+        return single.apply_update(state, gradients, None, jnp.float32(1))[0]
 
     with jax.set_mesh(setup.mesh):
-        state = learner.init()
-        program = jax.jit(update, out_shardings=learner.shardings).lower(state).compile()
+        state = single.init()
+        program = jax.jit(update, out_shardings=single.shardings).lower(state).compile()
         state = program(program(state))
-        parameters = jax.tree.leaves(jax.jit(learner.parameters)(state))
+        parameters = jax.tree.leaves(
+            jax.jit(partial(exported_parameters, single))(state.parameters, state.buffers)
+        )
     return np.concatenate([*map(np.ravel, parameters)]), program.as_text(), state.optimizer
 
 

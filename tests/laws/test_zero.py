@@ -220,7 +220,7 @@ def test_gpus_gather_all_matrices_of_a_llama_in_bfloat16():
     with compiling_for("h100:8") as devices:
         run = RunSetup(experiment, mesh.build(devices), data_for_shapes(experiment))
         with jax.set_mesh(run.mesh):
-            sent = run.training.engine.single.sent_shards
+            sent = run.training.engine.single.layout.sent
     kernels = [x for path, x in jax.tree.leaves_with_path(sent) if path[-1].key == "kernel"]
     assert [kernel.dtype for kernel in kernels] == [jnp.bfloat16] * 7
 
@@ -335,7 +335,7 @@ def test_context_can_shard_the_state_as_fsdp_does(mesh, zero, microbatches):
     run = Run(CASES["text"], mesh, microbatches=microbatches, zero=zero, shard_over_context=True)
     alone = on_one_device(CASES["text"])
     assert_equal_traces(run.trace(alone.initial), alone.trace)
-    assert run.engine.single.zero == zero
+    assert run.engine.single.layout.zero == zero
     moments = [moment for moment in jax.tree.leaves(run.state.optimizer) if moment.ndim > 2]
     parts = {moment.size // moment.addressable_shards[0].data.size for moment in moments}
     assert parts == {mesh.fsdp * mesh.context * mesh.tensor}

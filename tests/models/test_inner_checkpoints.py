@@ -7,10 +7,10 @@ import pytest
 from flax import nnx
 
 from research.layers import Blocks
-from research.learner.rewrites import rewritten
 from research.models import Specification, TransformerConfig
 from research.models.wrapping.any_module import Structure
 from research.parallel.spmd.mesh import MeshConfig
+from research.recipe.rewrites import rewritten
 
 pytestmark = pytest.mark.quick_cases
 

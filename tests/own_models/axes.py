@@ -1,6 +1,6 @@
 """Runs a model on a mesh, and its twin in plain Flax on one device."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import jax
@@ -10,14 +10,19 @@ import optax
 from flax import nnx
 
 import research
-from research.learner.learner import Learner
+from research.losses import CrossEntropy
 from research.models import Specification
 from research.models.specification import ArrayType
 from research.models.wrapping.building import with_sharding
-from research.models.wrapping.pipeline_stages import out_of_rounds
+from research.parallel.layer_stacks.stacks import Stack
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
+from research.recipe import BuiltModel, RunPlan
+from research.recipe.evaluation.one_model import (
+    evaluated_totals,
+)
+from research.recipe.step import RunStep
 from tests.laws.run import OF_LARGEST, RELATIVE, largest_error
 
 LENGTH, VOCABULARY = 8, 16
@@ -42,7 +47,7 @@ def token_batch(rows=16, per_token=True):
     return {"inputs": inputs, "targets": targets if per_token else targets[:, 0]}
 
 
-def learner_of(
+def run_step_of(
     model,
     mesh=None,
     schedule="1f1b",
@@ -53,17 +58,15 @@ def learner_of(
     **sharding,
 ):
     config = MeshConfig(**{"data": 1} | (mesh or {}))
-    return Learner(
-        with_sharding(model, ShardingConfig(**sharding), blocks, compute),
-        TOKENS,
-        optax.sgd(0.1),
-        None,
+    plan = RunPlan(
         config.build(jax.devices("cpu")[: config.named_devices]),
         microbatches=microbatches if config.stage > 1 else 1,
         pipeline=PipelineConfig(schedule, blocks=blocks),
-        loss=loss,
         zero=sharding.get("zero") or 3,
     )
+    model = with_sharding(model, ShardingConfig(**sharding), blocks, compute)
+    built = BuiltModel(model, TOKENS, loss or CrossEntropy(), plan.mesh)
+    return RunStep(built, plan, optax.sgd(0.1))
 
 
 @dataclass
@@ -74,30 +77,34 @@ class Result:
     evaluated: float | None
 
 
-def step_of(learner, batch, evaluates=False):
+def step_of(single, batch, evaluates=False):
     """Returns what the first step computes, with stacked layers in order."""
-    with jax.set_mesh(learner.mesh):
-        state = learner.init()
+    with jax.set_mesh(single.mesh):
+        state = single.init()
 
         def step(state, batch):
-            gradients, sums, _ = learner.gradients(
+            gradients, sums, _ = single.gradients(
                 state.parameters, state.buffers, batch, jax.random.key(1)
             )
-            totals = learner.totals(state.parameters, state.buffers, batch) if evaluates else None
+            totals = (
+                evaluated_totals(single, state.parameters, state.buffers, batch)
+                if evaluates
+                else None
+            )
             trees = [
-                out_of_rounds(tree, learner._rounds, learner.staged.path)
+                replace(single.layout.layers, stack=Stack(single.built.staged.path)).listed(tree)
                 for tree in (state.parameters, gradients)
             ]
-            metrics = learner.metrics(state.step, sums, 0, 0)
+            metrics = single.metrics(state.step, sums, 0, 0)
             return *trees, metrics, totals and totals.loss / totals.targets
 
-        return Result(*jax.device_get(learner.jit(step)(state, batch)))
+        return Result(*jax.device_get(single.jit(step)(state, batch)))
 
 
-def trace(learner, batch):
+def trace(single, batch):
     """Traces a step without compiling it."""
-    with jax.set_mesh(learner.mesh):
-        learner.jit(learner.update).eval_shape(learner.abstract_state, batch)
+    with jax.set_mesh(single.mesh):
+        single.jit(single.update).eval_shape(single.abstract_state, batch)
 
 
 def in_plain_flax(module, parameters, batch, blocks=None, penalty=lambda module: 0):
@@ -131,9 +138,9 @@ def assert_same(result, loss, gradients):
     assert max(np.abs(leaf).max() for leaf in jax.tree.leaves(gradients)) > 1e-3
 
 
-def specs(learner):
+def specs(single):
     """Returns the mesh axes of each parameter's dimensions, by path."""
-    flat = nnx.traversals.flatten_mapping(learner.shardings.parameters)
+    flat = nnx.traversals.flatten_mapping(single.shardings.parameters)
     return {".".join(map(str, path)): tuple(sharding.spec) for path, sharding in flat.items()}
 
 

@@ -17,7 +17,7 @@ from tests.own_models.axes import (
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     specs,
     step_of,
     token_batch,
@@ -73,18 +73,18 @@ SPLIT = {
 @pytest.mark.parametrize("kind", SPLIT)
 def test_a_split_model_equals_plain_flax(kind):
     model, sharding = SPLIT[kind]
-    learner, batch = learner_of(model, {"data": 2, "tensor": 2}, **sharding), token_batch()
-    assert specs(learner)["up.kernel"] == (None, "tensor")
-    assert specs(learner)["down.kernel"] == ("tensor", None)
+    single, batch = run_step_of(model, {"data": 2, "tensor": 2}, **sharding), token_batch()
+    assert specs(single)["up.kernel"] == (None, "tensor")
+    assert specs(single)["down.kernel"] == ("tensor", None)
     if kind in ("mesh names", "Linen", "logical Linen"):  # the others have the same program
-        result = step_of(learner, batch)
+        result = step_of(single, batch)
         assert_same(result, *in_plain_flax(Net(nnx.Rngs(0)), result.parameters, batch))
 
 
 def test_fsdp_takes_a_free_dimension_unless_the_model_places_it():
     mesh = {"fsdp": 2, "tensor": 2}
-    assert specs(learner_of(net((None, "tensor")), mesh))["up.kernel"] == ("fsdp", "tensor")
-    stated = specs(learner_of(net((None, ("fsdp", "tensor")), (None, None)), mesh))
+    assert specs(run_step_of(net((None, "tensor")), mesh))["up.kernel"] == ("fsdp", "tensor")
+    stated = specs(run_step_of(net((None, ("fsdp", "tensor")), (None, None)), mesh))
     assert stated["up.kernel"] == (None, ("fsdp", "tensor"))
     assert stated["down.kernel"] == (None, None)
     assert stated["embed.embedding"] == ("fsdp", None)
@@ -109,9 +109,9 @@ def test_a_scan_keeps_the_annotations_of_its_layers(metadata):
             )
             return self.down(self.up(run(self.embed(tokens), self.layers)))
 
-    learner = learner_of(Built(Scanned), {"tensor": 2})
-    assert specs(learner)["layers.kernel"] == (None, None, "tensor")
-    assert np.isfinite(step_of(learner, token_batch()).metrics["loss"])
+    single = run_step_of(Built(Scanned), {"tensor": 2})
+    assert specs(single)["layers.kernel"] == (None, None, "tensor")
+    assert np.isfinite(step_of(single, token_batch()).metrics["loss"])
 
 
 MISTAKES = [
@@ -134,22 +134,22 @@ MISTAKES = [
 @pytest.mark.parametrize(("model", "sharding", "message"), MISTAKES, ids=range(len(MISTAKES)))
 def test_a_mistake_names_the_parameter_and_the_fix(model, sharding, message):
     with pytest.raises(UserError, match=message):
-        learner_of(model, {"tensor": 2}, **sharding)
+        run_step_of(model, {"tensor": 2}, **sharding)
 
 
 def test_a_name_without_an_axis_is_reported(capsys):
-    learner_of(net(("narrow", "tensor")), {"tensor": 2})
+    run_step_of(net(("narrow", "tensor")), {"tensor": 2})
     assert "the annotations narrow lead to no mesh axis" in capsys.readouterr().err
 
 
 def test_the_summary_says_what_is_split():
-    learner = learner_of(net((None, "tensor"), ("tensor", None)), {"tensor": 2})
+    single = run_step_of(net((None, "tensor"), ("tensor", None)), {"tensor": 2})
     # 8·12 + 12·16 of 16·8 + 8·12 + 12 + 12·16 + 16 weights
-    assert describe_sharding(learner.abstract_state.parameters) == (
+    assert describe_sharding(single.abstract_state.parameters) == (
         "tensor splits 2 of 5 parameters (65% of the weights; "
         "the largest replicated one is embed.embedding)"
     )
-    assert describe_sharding(learner_of(net(), {"data": 2}).abstract_state.parameters) is None
+    assert describe_sharding(run_step_of(net(), {"data": 2}).abstract_state.parameters) is None
 
 
 def test_rules_survive_json():

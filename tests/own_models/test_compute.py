@@ -9,9 +9,9 @@ from flax import nnx
 import research
 from research import ComputeConfig
 from research.errors import UserError
-from research.learner.findings import unreached
 from research.losses import FunctionLoss
 from research.parallel.jaxprs.rewriting import equations_of
+from research.recipe.findings import unreached
 from tests.laws.run import largest_error
 from tests.own_models import gpt, parallel_gpt
 from tests.own_models.axes import (
@@ -19,7 +19,7 @@ from tests.own_models.axes import (
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     step_of,
     token_batch,
 )
@@ -36,9 +36,9 @@ MODELS = {
 
 
 def matmuls(model, blocks, compute):
-    learner = learner_of(model, blocks=blocks, compute=compute)
-    with jax.set_mesh(learner.mesh):
-        traced = jax.make_jaxpr(learner.update)(learner.abstract_state, token_batch())
+    single = run_step_of(model, blocks=blocks, compute=compute)
+    with jax.set_mesh(single.mesh):
+        traced = jax.make_jaxpr(single.update)(single.abstract_state, token_batch())
     return [each for each in equations_of(traced.jaxpr) if each.primitive.name == "dot_general"]
 
 
@@ -46,7 +46,9 @@ def matmuls(model, blocks, compute):
 def test_a_scan_with_remat_on_a_mesh_equals_plain_flax():
     config, batch, compute = gpt.GPTConfig(dropout=0.0), token_batch(), ComputeConfig(remat="full")
     mesh = {"fsdp": 2, "tensor": 2}
-    result = step_of(learner_of(config, mesh, blocks="blocks", compute=compute, rules=RULES), batch)
+    result = step_of(
+        run_step_of(config, mesh, blocks="blocks", compute=compute, rules=RULES), batch
+    )
     plain = config.build(TOKENS, nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
 
@@ -55,9 +57,9 @@ def test_a_scan_with_remat_on_a_mesh_equals_plain_flax():
 @pytest.mark.parametrize("name", ["linen", *map(exhaustive, ("list", "blocks", "scan"))])
 def test_a_scan_keeps_dropout_and_evaluation(name):
     (model, blocks), batch = MODELS[name], token_batch()
-    learner = learner_of(model, {"fsdp": 2}, blocks=blocks, compute=ComputeConfig(scan=True))
-    result, expected = step_of(learner, batch, True), step_of(learner_of(model), batch, True)
-    assert_same(result, expected.metrics["loss"], learner.stack.stacked(expected.gradients))
+    single = run_step_of(model, {"fsdp": 2}, blocks=blocks, compute=ComputeConfig(scan=True))
+    result, expected = step_of(single, batch, True), step_of(run_step_of(model), batch, True)
+    assert_same(result, expected.metrics["loss"], single.built.stack.stacked(expected.gradients))
     assert result.evaluated == pytest.approx(expected.evaluated, rel=2e-5)
 
 
@@ -72,10 +74,10 @@ def test_a_scan_updates_the_statistics_of_each_block():
         return Classifier(rngs, run=run, make=lambda rngs, _: Counting(rngs))
 
     def buffers(**settings):
-        learner = learner_of(Built(make), **settings)
-        with jax.set_mesh(learner.mesh):
-            step = learner.jit(learner.update)
-            return step(learner.init(), token_batch(per_token=False))[0].buffers
+        single = run_step_of(Built(make), **settings)
+        with jax.set_mesh(single.mesh):
+            step = single.jit(single.update)
+            return step(single.init(), token_batch(per_token=False))[0].buffers
 
     scanned = buffers(blocks="encoder.layers", compute=ComputeConfig(remat="full"))
     assert largest_error(scanned, buffers())[0] < 1e-5
@@ -105,7 +107,7 @@ def test_mixed_precision_reaches_every_matmul(name):
 @pytest.mark.exhaustive
 def test_mixed_precision_rounds_gradients_of_float32_parameters():
     model, batch = MODELS["linen"][0], token_batch()
-    result, expected = (step_of(learner_of(model, compute=c), batch) for c in (MIXED, None))
+    result, expected = (step_of(run_step_of(model, compute=c), batch) for c in (MIXED, None))
     assert largest_error(result.parameters, expected.parameters)[0] == 0
     assert 1e-4 < largest_error(result.gradients, expected.gradients)[0] < 0.1
 
@@ -118,7 +120,7 @@ def test_a_matmul_that_stays_wide_is_named():
         return (outputs.T @ outputs).sum(), len(outputs), {}
 
     model = Built(lambda rngs: Classifier(rngs, run=run))
-    [sentence] = unreached(learner_of(model, compute=MIXED, loss=FunctionLoss(loss)))
+    [sentence] = unreached(run_step_of(model, compute=MIXED, loss=FunctionLoss(loss)))
     assert f"test_compute.py:{run.__code__.co_firstlineno + 1}: if you" in sentence
 
 

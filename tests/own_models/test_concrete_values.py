@@ -16,8 +16,11 @@ from research.losses.fit import fitting_loss
 from research.models.wrapping import concrete_values
 from research.models.wrapping.any_module import forward
 from research.models.wrapping.building import abstract_module
+from research.recipe.evaluation.one_model import (
+    predictor,
+)
 from tests.conftest import USUAL_INSTALLED
-from tests.own_models.axes import TOKENS, VOCABULARY, Built, learner_of, token_batch
+from tests.own_models.axes import TOKENS, VOCABULARY, Built, run_step_of, token_batch
 
 N = VOCABULARY
 STREAMS = nnx.Rngs(0)
@@ -86,10 +89,10 @@ def test_the_module_is_that_of_plain_flax(name):
         traced.append(isinstance(module.embed.embedding[...], jax.core.Tracer))
         return module
 
-    learner, tokens = learner_of(Built(watched), {"fsdp": 2}), token_batch(2)["inputs"]
-    with jax.set_mesh(learner.mesh):
-        state = learner.init()
-        outputs = learner.jit(lambda *arrays: learner.model(*arrays)(tokens))(
+    single, tokens = run_step_of(Built(watched), {"fsdp": 2}), token_batch(2)["inputs"]
+    with jax.set_mesh(single.mesh):
+        state = single.init()
+        outputs = single.jit(lambda *arrays: predictor(single, *arrays)(tokens))(
             state.parameters, state.buffers
         )
     plain = make(nnx.Rngs(jax.random.fold_in(jax.random.key(0), 0)))
@@ -131,9 +134,9 @@ def test_a_cache_that_was_searched_before_keeps_no_traced_array(filled_by):
 
 
 def test_each_member_has_its_own_values():
-    learner = learner_of(Built(partial(Net, orthogonal)))
-    start = jax.vmap(lambda number: learner.start(None, number, 2)[0])
-    with jax.set_mesh(learner.mesh):  # an ensemble creates its members in a `shard_map`
+    single = run_step_of(Built(partial(Net, orthogonal)))
+    start = jax.vmap(lambda number: single.start(None, number, 2)[0])
+    with jax.set_mesh(single.mesh):  # an ensemble creates its members in a `shard_map`
         members = jax.jit(partial(on_devices, start, ()))(jnp.arange(2))
     first, second = members["embed"]["embedding"]
     np.testing.assert_allclose(second @ second.T, np.eye(N), atol=1e-5)
@@ -151,17 +154,17 @@ class StateSpace(linen.Module):
 
 @pytest.mark.exhaustive
 def test_a_linen_module_can_keep_arrays_in_its_fields():
-    learner = learner_of(Built(lambda rngs: StateSpace(jnp.linalg.eigvalsh(symmetric()))))
-    state = learner.init()
+    single = run_step_of(Built(lambda rngs: StateSpace(jnp.linalg.eigvalsh(symmetric()))))
+    state = single.init()
     np.testing.assert_allclose(
         state.parameters["decay"], np.linalg.eigvalsh(symmetric()), atol=1e-4
     )
-    assert learner.outputs().shape == (2, 8, N)
+    assert single.built.outputs().shape == (2, 8, N)
 
 
 def test_build_can_draw_from_streams_of_its_file():
-    learner = learner_of(Built(lambda rngs: nnx.Embed(N, N, rngs=STREAMS)))
-    assert learner.init().parameters["embedding"].std() > 0.1
+    single = run_step_of(Built(lambda rngs: nnx.Embed(N, N, rngs=STREAMS)))
+    assert single.init().parameters["embedding"].std() > 0.1
 
 
 def test_a_mistake_in_build_is_named_with_its_line():

@@ -1,5 +1,7 @@
 """A model's own sharding constraints, written for another mesh, become those of ours."""
 
+from functools import partial
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,12 +13,15 @@ from jax.sharding import PartitionSpec as P
 
 from research.errors import UserError
 from research.parallel.jaxprs.rewriting import equations_of
+from research.recipe.evaluation.one_model import (
+    evaluated_totals,
+)
 from tests.own_models.axes import (
     VOCABULARY,
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     step_of,
     token_batch,
 )
@@ -37,9 +42,9 @@ class Constrained(nnx.Module):
         return self.embed.attend(jnp.tanh(x))
 
 
-def learner_with(constrain, mesh, **options):
+def run_step_with(constrain, mesh, **options):
     model = Built(lambda rngs: Constrained(rngs, constrain))
-    return learner_of(model, mesh, rules={"embedding": ("tensor", None)}, **options)
+    return run_step_of(model, mesh, rules={"embedding": ("tensor", None)}, **options)
 
 
 def own_mesh():
@@ -75,10 +80,12 @@ STYLES = {
 @pytest.mark.parametrize("style", STYLES)
 def test_a_constraint_names_our_axes(style):
     constrain, expected, axes = STYLES[style]
-    learner = learner_with(constrain, {"data": 2, "fsdp": 2, "tensor": 2}, axes=axes)
-    state = learner.abstract_state
-    with jax.set_mesh(learner.mesh):
-        traced = jax.make_jaxpr(learner.totals)(state.parameters, state.buffers, token_batch())
+    single = run_step_with(constrain, {"data": 2, "fsdp": 2, "tensor": 2}, axes=axes)
+    state = single.abstract_state
+    with jax.set_mesh(single.mesh):
+        traced = jax.make_jaxpr(partial(evaluated_totals, single))(
+            state.parameters, state.buffers, token_batch()
+        )
     found = [
         equation.params["sharding"].spec
         for equation in equations_of(traced.jaxpr)
@@ -94,21 +101,21 @@ def test_a_constraint_names_our_axes(style):
 def test_a_constraint_in_a_pipeline_changes_no_number():
     mesh, batch = {"data": 2, "tensor": 2, "stage": 2}, token_batch()
     result = step_of(
-        learner_with(STYLES["spec"][0], mesh, schedule="gpipe", blocks="blocks"), batch
+        run_step_with(STYLES["spec"][0], mesh, schedule="gpipe", blocks="blocks"), batch
     )
     plain = Constrained(nnx.Rngs(0), lambda x: x)
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
 
 
 def test_too_many_names_are_explained():
-    learner = learner_with(lambda x: imported_by_name(x, P("data", None, None, "model")), {})
+    single = run_step_with(lambda x: imported_by_name(x, P("data", None, None, "model")), {})
     with pytest.raises(UserError, match=r"names 4 dimensions, but its array \[2, 8, 6\] has 3"):
-        learner.outputs()
+        single.built.outputs()
 
 
 def test_jax_is_unchanged_outside_of_a_model():
-    learner = learner_with(STYLES["spec"][0], {"tensor": 2})
-    with jax.set_mesh(learner.mesh), pytest.raises(ValueError, match="model"):
+    single = run_step_with(STYLES["spec"][0], {"tensor": 2})
+    with jax.set_mesh(single.mesh), pytest.raises(ValueError, match="model"):
         jax.eval_shape(STYLES["spec"][0], jnp.zeros((2, 2, 2)))
 
 
@@ -116,7 +123,7 @@ def test_the_functions_of_jax_are_restored_also_after_an_error():
     def functions():
         return jax.lax.with_sharding_constraint, imported_by_name, linen.with_logical_constraint
 
-    learner_with(STYLES["spec"][0], {"tensor": 2}).outputs()
+    run_step_with(STYLES["spec"][0], {"tensor": 2}).built.outputs()
     with pytest.raises(ZeroDivisionError):
-        learner_with(lambda x: 1 / 0, {}).outputs()
+        run_step_with(lambda x: 1 / 0, {}).built.outputs()
     assert not any(hasattr(function, "__wrapped__") for function in functions())

@@ -11,10 +11,10 @@ from flax import linen, nnx
 
 import research
 from research.errors import UserError
-from research.learner.findings import unreached
 from research.models.wrapping.pipeline_stages import large_lists
 from research.parallel.weight_rules.derived_rules import as_rules, split_dimensions
 from research.parallel.weight_rules.sharding_rules import ShardingConfig, Weight, match_rules
+from research.recipe.findings import unreached
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import inferred, print_inferred

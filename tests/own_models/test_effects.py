@@ -16,7 +16,7 @@ from research import algorithms
 from research.data import Quantity
 from research.errors import UserError
 from research.layers import Blocks
-from research.learner.findings import findings
+from research.recipe.findings import findings
 from tests.laws.random_steps.blocks import clip_gradient, with_auxiliary_loss
 
 X = np.random.default_rng(0).normal(size=(64, 8)).astype(np.float32)
@@ -229,8 +229,8 @@ def test_blocks_with_refs_and_custom_gradients_have_those_of_plain_flax(layers, 
 
 def test_a_run_says_what_its_microbatches_see():
     def line(idiom, settings=TWICE):
-        learner = stepper_of(Model(idiom), settings)._training.engine.single
-        return findings(learner).get("microbatch"), learner.separates_examples
+        single = stepper_of(Model(idiom), settings)._training.engine.single
+        return findings(single).get("microbatch"), single.built.separates_examples()
 
     assert line("centered") == ("cross-entropy sees the whole batch", False)
     said, _ = line("centered", TWICE | {"independent_examples": True})
@@ -241,11 +241,11 @@ def test_a_run_says_what_its_microbatches_see():
 def test_a_sorting_model_is_tested_inside_the_trace_of_replicas():
     settings, algorithm = TWICE | {"mesh.replica": 2}, algorithms.DiLoCo(replicas=2, period=2)
     stepper = stepper_of(Model("sorted"), settings, algorithm=algorithm)
-    learner = stepper._training.engine.single
-    learner.analysis.mixing.cache_clear()
+    single = stepper._training.engine.single
+    single.built.may_mix_at.cache_clear()
     found, specs = [], {"in_specs": (), "out_specs": jax.P(), "axis_names": {"replica"}}
-    with jax.set_mesh(learner.mesh):
-        jax.eval_shape(jax.shard_map(lambda: found.append(learner.analysis.mixing(True)), **specs))
+    with jax.set_mesh(single.mesh):
+        jax.eval_shape(jax.shard_map(lambda: found.append(single.built.may_mix_at(True)), **specs))
     assert found == [None]
 
 

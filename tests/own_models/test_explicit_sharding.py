@@ -18,7 +18,7 @@ from tests.own_models.axes import (
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     specs,
     step_of,
     token_batch,
@@ -81,9 +81,9 @@ class Model:
         return Decoder(Spec(self.batch, self.wide), rngs, self.dropout)
 
 
-def assert_as_without(learner, blocks=None):
+def assert_as_without(single, blocks=None):
     batch = token_batch()
-    result = step_of(learner, batch, evaluates=True)
+    result = step_of(single, batch, evaluates=True)
     loss, gradients = in_plain_flax(Decoder(Spec(), nnx.Rngs(0)), result.parameters, batch, blocks)
     assert_same(result, loss, gradients)
     np.testing.assert_allclose(result.evaluated, loss, rtol=1e-5)
@@ -104,27 +104,27 @@ slow = pytest.mark.exhaustive
     ],
 )
 def test_the_gradients_are_those_of_one_device(model, mesh, axes):
-    assert_as_without(learner_of(model, mesh, axes=axes))
+    assert_as_without(run_step_of(model, mesh, axes=axes))
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("stages", [pytest.param(1, marks=slow), 2])
 def test_its_blocks_can_be_stacked_and_staged(stages):
     mesh = {"stage": stages} | BOTH
-    assert_as_without(learner_of(Model(), mesh, "gpipe", blocks="blocks"), ("blocks",))
+    assert_as_without(run_step_of(Model(), mesh, "gpipe", blocks="blocks"), ("blocks",))
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", [{"data": 2}, pytest.param(BOTH, marks=slow)])
 def test_it_may_name_data_which_is_manual_in_a_pipeline(mesh):
-    learner = learner_of(Model("data"), {"stage": 2} | mesh, "1f1b", blocks="blocks")
-    assert_as_without(learner, ("blocks",))
+    single = run_step_of(Model("data"), {"stage": 2} | mesh, "1f1b", blocks="blocks")
+    assert_as_without(single, ("blocks",))
 
 
 def test_parameters_are_split_as_the_model_states():
-    learner = learner_of(Model(), BOTH)
-    assert specs(learner)["blocks.0.up.kernel"] == ("fsdp", "tensor")
-    assert specs(learner)["blocks.0.down"] == ("tensor", "fsdp")  # from its initializer
+    single = run_step_of(Model(), BOTH)
+    assert specs(single)["blocks.0.up.kernel"] == ("fsdp", "tensor")
+    assert specs(single)["blocks.0.down"] == ("tensor", "fsdp")  # from its initializer
 
 
 def test_an_initializer_that_reshards_only_if_there_is_a_mesh_annotates_its_parameter():
@@ -134,7 +134,7 @@ def test_an_initializer_that_reshards_only_if_there_is_a_mesh_annotates_its_para
             layer.embedding = nnx.Param(reshard(layer.embedding[...], P(None, "tp")))
         return layer
 
-    assert specs(learner_of(Built(make), {"tensor": 2})) == {"embedding": (None, "tensor")}
+    assert specs(run_step_of(Built(make), {"tensor": 2})) == {"embedding": (None, "tensor")}
 
 
 class Heads(linen.Module):
@@ -153,9 +153,9 @@ class Heads(linen.Module):
     "module", [Heads(linen.with_partitioning), Heads(linen.with_logical_partitioning)]
 )
 def test_linens_dense_general_has_a_name_for_each_dimension(module):
-    learner = learner_of(Built(lambda rngs: module), {"tensor": 2})
-    assert specs(learner)["DenseGeneral_0.kernel"] == (None, "tensor", None)
-    assert np.isfinite(step_of(learner, token_batch()).metrics["loss"])
+    single = run_step_of(Built(lambda rngs: module), {"tensor": 2})
+    assert specs(single)["DenseGeneral_0.kernel"] == (None, "tensor", None)
+    assert np.isfinite(step_of(single, token_batch()).metrics["loss"])
 
 
 # Whole runs ---------------------------------------------------------------------------------------

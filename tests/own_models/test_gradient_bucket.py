@@ -8,13 +8,12 @@ import pytest
 from flax import nnx
 
 from research import ComputeConfig
-from research.learner.learner import Learner
 from tests.own_models.axes import (
     VOCABULARY,
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     step_of,
     token_batch,
 )
@@ -39,13 +38,10 @@ def constrained(x):
 
 
 def of_two_processes(monkeypatch, between, compute=None):
-    """Returns a learner that takes its two devices for those of two processes."""
-    learner = learner_of(Built(partial(Network, between)), {"data": 2}, compute=compute)
+    """Returns a step that takes its two devices for those of two processes."""
     with monkeypatch.context() as patch:
-        patch.setattr(type(learner.mesh), "is_multi_process", property(lambda _: True))
-        sends_bucket = learner._sends_bucket
-    monkeypatch.setattr(Learner, "_sends_bucket", sends_bucket)
-    return learner
+        patch.setattr(jax.sharding.Mesh, "is_multi_process", property(lambda _: True))
+        return run_step_of(Built(partial(Network, between)), {"data": 2}, compute=compute)
 
 
 @pytest.mark.slow_cases("gelu")
@@ -56,13 +52,13 @@ def test_the_gradient_is_that_of_plain_flax(monkeypatch, between):
 
 
 def test_the_gradients_are_one_message(monkeypatch):
-    learner = of_two_processes(monkeypatch, jax.nn.gelu)
-    with jax.set_mesh(learner.mesh):
-        lowered = learner.jit(learner.update).lower(learner.abstract_state, token_batch())
+    single = of_two_processes(monkeypatch, jax.nn.gelu)
+    with jax.set_mesh(single.mesh):
+        lowered = single.jit(single.update).lower(single.abstract_state, token_batch())
     [results] = re.findall(r"= (.*) all-reduce\(", lowered.compile().as_text())
     assert results.count("f32[") == 1
 
 
 def test_the_bucket_can_be_switched_off(monkeypatch):
     compute = ComputeConfig(bucket_gradients=False)
-    assert not of_two_processes(monkeypatch, jax.nn.gelu, compute)._sends_bucket
+    assert not of_two_processes(monkeypatch, jax.nn.gelu, compute).passes.in_bucket

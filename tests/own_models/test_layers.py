@@ -13,7 +13,7 @@ from tests.own_models.axes import (
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     specs,
     step_of,
     token_batch,
@@ -74,8 +74,8 @@ class Net(nnx.Module):
 )
 def test_a_split_sequence_changes_nothing(settings):
     batch = token_batch()
-    learner = learner_of(Built(lambda rngs: Net(rngs, **settings)), {"context": 2, "tensor": 2})
-    result, plain = step_of(learner, batch), Net(nnx.Rngs(0), container=nnx.List, **settings)
+    single = run_step_of(Built(lambda rngs: Net(rngs, **settings)), {"context": 2, "tensor": 2})
+    result, plain = step_of(single, batch), Net(nnx.Rngs(0), container=nnx.List, **settings)
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
 
 
@@ -90,9 +90,9 @@ def test_a_split_sequence_changes_nothing(settings):
 )
 def test_the_losses_of_routers_are_trained_and_logged(mesh):
     batch, model = token_batch(), Built(lambda rngs: Net(rngs, experts=4))
-    learner = learner_of(model, mesh, "gpipe")
-    assert "expert" in specs(learner)["blocks.mixture.up"]
-    result, plain = step_of(learner, batch), Net(nnx.Rngs(0), 4, nnx.List)
+    single = run_step_of(model, mesh, "gpipe")
+    assert "expert" in specs(single)["blocks.mixture.up"]
+    result, plain = step_of(single, batch), Net(nnx.Rngs(0), 4, nnx.List)
 
     def balance(module):
         """E · Σ_e share of assignments · mean probability, per sequence (Fedus et al., eq. 4)."""
@@ -120,13 +120,13 @@ def test_the_losses_of_routers_are_trained_and_logged(mesh):
 
 def test_mistakes_are_explained():
     with pytest.raises(UserError, match=r"blocks\.attention\.\w+\.kernel .* over tensor = 4"):
-        learner_of(Built(Net), {"tensor": 4})
+        run_step_of(Built(Net), {"tensor": 4})
     with pytest.raises(UserError, match=r"blocks\.mixture\.\w+ \[3, .* over expert = 2"):
-        learner_of(Built(lambda rngs: Net(rngs, experts=3)), {"expert": 2})
+        run_step_of(Built(lambda rngs: Net(rngs, experts=3)), {"expert": 2})
     with pytest.raises(UserError, match=r"does not use `expert`.*MixtureOfExperts"):
-        learner_of(Built(Net), {"expert": 2})
+        run_step_of(Built(Net), {"expert": 2})
     with pytest.raises(UserError, match="context 3 does not divide the sequence of 8"):
-        learner_of(Built(Net), {"context": 3})
+        run_step_of(Built(Net), {"context": 3})
     with pytest.raises(UserError, match=r"is_token\[:, None, None, :\]"):
         SelfAttention(WIDTH, 2, rngs=nnx.Rngs(0))(jnp.ones((2, 6, WIDTH)), jnp.ones((2, 6)))
 
@@ -135,4 +135,4 @@ def test_mistakes_are_explained():
             return nnx.remat(Net.__call__)(self, tokens)
 
     with pytest.raises(UserError, match="reports balance_loss"):
-        trace(learner_of(Built(lambda rngs: Recomputed(rngs, experts=2))), token_batch())
+        trace(run_step_of(Built(lambda rngs: Recomputed(rngs, experts=2))), token_batch())

@@ -14,10 +14,10 @@ from research.algorithms.ensembles.deep_ensemble import member_hyperparameters
 from research.cost.inspect_program import Step, formula_flops
 from research.data import TextConfig, shapes_only
 from research.errors import UserError
-from research.learner.placed_model import place
 from research.models import Specification
 from research.models.optional_methods import with_portable_kernels
 from research.optimizers import SGD
+from research.recipe.plan import place
 from research.runs.results.sample import context_of
 from research.tools.reproduction.cost import seconds_per_example
 

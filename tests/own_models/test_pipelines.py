@@ -19,7 +19,7 @@ from tests.own_models.axes import (
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     specs,
     step_of,
     token_batch,
@@ -52,7 +52,7 @@ def test_the_parallel_gpt_has_at_most_ten_changed_lines():
 
 @cache
 def parallel_gpt_on_one_device():
-    return step_of(learner_of(parallel_gpt.GPTConfig()), token_batch(), evaluates=True)
+    return step_of(run_step_of(parallel_gpt.GPTConfig()), token_batch(), evaluates=True)
 
 
 @pytest.mark.exhaustive
@@ -69,7 +69,7 @@ def parallel_gpt_on_one_device():
 )
 def test_a_gpt_with_dropout_has_the_gradients_of_one_device(mesh, schedule):
     expected = parallel_gpt_on_one_device()
-    result = step_of(learner_of(parallel_gpt.GPTConfig(), mesh, schedule), token_batch(), True)
+    result = step_of(run_step_of(parallel_gpt.GPTConfig(), mesh, schedule), token_batch(), True)
     assert_same(result, expected.metrics["loss"], expected.gradients)
     assert result.evaluated == pytest.approx(expected.evaluated, rel=2e-5)
     assert abs(expected.evaluated - expected.metrics["loss"]) > 1e-3  # dropout was on
@@ -85,10 +85,10 @@ def test_a_gpt_with_dropout_has_the_gradients_of_one_device(mesh, schedule):
 )
 def test_an_unedited_gpt_equals_plain_flax(mesh, schedule):
     config, batch = gpt.GPTConfig(dropout=0.0), token_batch()
-    learner = learner_of(config, mesh, schedule, blocks="blocks", rules=RULES)
+    single = run_step_of(config, mesh, schedule, blocks="blocks", rules=RULES)
     columns = "tensor" if "tensor" in mesh else None
-    assert specs(learner)["blocks.up.kernel"][-3:] == ("stage", None, columns)
-    result = step_of(learner, batch)
+    assert specs(single)["blocks.up.kernel"][-3:] == ("stage", None, columns)
+    result = step_of(single, batch)
     plain = config.build(TOKENS, nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
 
@@ -151,7 +151,7 @@ def at_once(model, x, *arguments):
 )
 def test_masks_learned_arguments_and_skip_connections_equal_plain_flax(mesh, schedule):
     batch = token_batch(12, per_token=False)  # 3 rows in a microbatch do not divide over 2 stages
-    result = step_of(learner_of(Built(Classifier), mesh, schedule, blocks="encoder.layers"), batch)
+    result = step_of(run_step_of(Built(Classifier), mesh, schedule, blocks="encoder.layers"), batch)
     plain = Classifier(nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("encoder", "layers")))
 
@@ -175,7 +175,7 @@ def with_a_penalty(model, x, *arguments):
 def test_a_loop_over_a_list_may_use_the_values_between_blocks(run, make):
     model = Built(lambda rngs: Classifier(rngs, run=globals()[run], make=make))
     batch = token_batch(per_token=False)
-    result = step_of(learner_of(model, {"stage": 2}, "gpipe", blocks="encoder.layers"), batch)
+    result = step_of(run_step_of(model, {"stage": 2}, "gpipe", blocks="encoder.layers"), batch)
     plain = model.build(TOKENS, nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("encoder", "layers")))
 
@@ -192,7 +192,9 @@ def test_a_sequential_can_be_named():
         )
 
     batch = token_batch(per_token=False)
-    result = step_of(learner_of(Built(make), {"stage": 2}, "gpipe", blocks="encoder/layers"), batch)
+    result = step_of(
+        run_step_of(Built(make), {"stage": 2}, "gpipe", blocks="encoder/layers"), batch
+    )
     plain = make(nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("encoder", "layers")))
 
@@ -229,8 +231,8 @@ def test_the_head_sees_the_noise_that_the_blocks_saw():
         return Built(build)
 
     batch = token_batch(per_token=False)
-    expected = step_of(learner_of(make(0.0)), batch)
-    result = step_of(learner_of(make(1.0), {"stage": 2}), batch)
+    expected = step_of(run_step_of(make(0.0)), batch)
+    result = step_of(run_step_of(make(1.0), {"stage": 2}), batch)
     assert_same(result, expected.metrics["loss"], expected.gradients)
 
 
@@ -305,9 +307,9 @@ def at_once_in_remat(model, x, *arguments):
 )
 def test_blocks_on_stages_may_be_called_in_any_way(run):
     model, batch = Built(lambda rngs: Classifier(rngs, Blocks, run)), token_batch(per_token=False)
-    alone = learner_of(model)
+    alone = run_step_of(model)
     alone.microbatches = 2  # with the time first, the blocks mix examples
-    expected, result = step_of(alone, batch), step_of(learner_of(model, {"stage": 2}), batch)
+    expected, result = step_of(alone, batch), step_of(run_step_of(model, {"stage": 2}), batch)
     assert_same(result, expected.metrics["loss"], expected.gradients)
 
 
@@ -316,10 +318,10 @@ def test_a_loop_over_blocks_on_stages_updates_the_statistics_of_each():
     model = Built(lambda rngs: Classifier(rngs, Blocks, numbered_rows, lambda r, _: Counting(r)))
 
     def buffers_on(mesh):
-        learner = learner_of(model, mesh)
-        learner.microbatches = 2
-        with jax.set_mesh(learner.mesh):
-            state, _ = learner.jit(learner.update)(learner.init(), token_batch(per_token=False))
+        single = run_step_of(model, mesh)
+        single.plan.microbatches = 2
+        with jax.set_mesh(single.mesh):
+            state, _ = single.jit(single.update)(single.init(), token_batch(per_token=False))
         return jax.device_get(state.buffers)
 
     expected = buffers_on({})
@@ -414,8 +416,8 @@ def test_a_mistake_is_explained_with_its_line_before_the_first_step(mistake):
     settings, message = MISTAKES[mistake]
     model = Built(lambda rngs: Classifier(rngs, **{"container": Blocks} | settings))
     with pytest.raises(UserError, match=rf"test_pipelines\.py:\d+: .*{message}"):
-        learner = learner_of(model, {"stage": 2}, blocks="encoder.layers")
-        trace(learner, token_batch(per_token=False))
+        single = run_step_of(model, {"stage": 2}, blocks="encoder.layers")
+        trace(single, token_batch(per_token=False))
 
 
 def test_the_blocks_of_a_pipeline_must_be_known():
@@ -425,12 +427,12 @@ def test_the_blocks_of_a_pipeline_must_be_known():
         return model
 
     with pytest.raises(UserError, match=r"does not use `stage`.*--pipeline\.blocks"):
-        learner_of(Built(Classifier), {"stage": 2})
+        run_step_of(Built(Classifier), {"stage": 2})
     with pytest.raises(UserError, match=r"head is no list of blocks.*one of encoder\.layers"):
-        learner_of(Built(Classifier), {"stage": 2}, blocks="head")
+        run_step_of(Built(Classifier), {"stage": 2}, blocks="head")
     with pytest.raises(UserError, match=r"has encoder\.layers and second: choose one"):
-        learner_of(Built(with_two), {"stage": 2})
-    chosen = learner_of(Built(with_two), {"stage": 2}, blocks="encoder.layers")
+        run_step_of(Built(with_two), {"stage": 2})
+    chosen = run_step_of(Built(with_two), {"stage": 2}, blocks="encoder.layers")
     assert specs(chosen)["second.shift"] == (None, None)
     assert specs(chosen)["encoder.layers.linear.bias"] == ("stage", None)
     trace(chosen, token_batch(per_token=False))

@@ -23,7 +23,7 @@ from tests.own_models.axes import (
     assert_same,
     experiment_of,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     step_of,
     token_batch,
 )
@@ -217,8 +217,8 @@ class ScanOfShardMaps(nnx.Module):
 
 @pytest.mark.exhaustive
 def test_stages_cut_a_scan_on_the_mesh_of_the_model():
-    learner = learner_of(Built(ScanOfShardMaps), {"stage": 2}, blocks="layers")
-    result, plain = step_of(learner, token_batch()), ScanOfShardMaps(nnx.Rngs(0), has_mesh=False)
+    single = run_step_of(Built(ScanOfShardMaps), {"stage": 2}, blocks="layers")
+    result, plain = step_of(single, token_batch()), ScanOfShardMaps(nnx.Rngs(0), has_mesh=False)
     assert_same(result, *in_plain_flax(plain, result.parameters, token_batch()))
 
 
@@ -228,10 +228,10 @@ def test_a_lookup_inside_a_scan_gets_a_whole_table_on_stages():
         Built(partial(ScanOfShardMaps, has_mesh=False)),
         {"stage": 2, "fsdp": 2, "tensor": 2},
     )
-    learner = learner_of(model, mesh, blocks="layers", rules={"kernel": (None, "tensor")})
-    with jax.set_mesh(learner.mesh):
-        update = with_guards(learner.update)
-        program = jax.make_jaxpr(update)(learner.abstract_state, token_batch()).jaxpr
+    single = run_step_of(model, mesh, blocks="layers", rules={"kernel": (None, "tensor")})
+    with jax.set_mesh(single.mesh):
+        update = with_guards(single.update)
+        program = jax.make_jaxpr(update)(single.abstract_state, token_batch()).jaxpr
     equations = list(equations_of(program))
     whole = {id(e.outvars[0]) for e in equations if e.primitive.name == "sharding_constraint"}
     lookups = [
@@ -244,7 +244,7 @@ def test_a_lookup_inside_a_scan_gets_a_whole_table_on_stages():
 
 @pytest.mark.exhaustive
 def test_an_axis_that_the_mesh_lacks_has_the_index_0():
-    result = step_of(learner_of(Built(ScanOfShardMaps), {"fsdp": 2}), token_batch())
+    result = step_of(run_step_of(Built(ScanOfShardMaps), {"fsdp": 2}), token_batch())
     plain = ScanOfShardMaps(nnx.Rngs(0), has_mesh=False)
     assert_same(result, *in_plain_flax(plain, result.parameters, token_batch()))
 
@@ -270,6 +270,6 @@ class SplitByHand(nnx.Module):
 
 
 def test_a_device_knows_its_place_on_an_axis_of_the_model():
-    result = step_of(learner_of(Built(SplitByHand), {"expert": 2, "data": 2}), token_batch())
+    result = step_of(run_step_of(Built(SplitByHand), {"expert": 2, "data": 2}), token_batch())
     plain = SplitByHand(nnx.Rngs(0), has_mesh=False)
     assert_same(result, *in_plain_flax(plain, result.parameters, token_batch()))

@@ -13,7 +13,7 @@ from tests.own_models.axes import (
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     specs,
     step_of,
     token_batch,
@@ -52,7 +52,9 @@ def cases(*in_ci):
 
 
 def staged(style, rate, mesh=None, schedule="1f1b"):
-    return learner_of(Built(lambda rngs: STYLES[style](rngs, rate)), mesh, schedule, blocks="layer")
+    return run_step_of(
+        Built(lambda rngs: STYLES[style](rngs, rate)), mesh, schedule, blocks="layer"
+    )
 
 
 def in_plain_linen(module, parameters, batch):
@@ -73,9 +75,9 @@ def in_plain_linen(module, parameters, batch):
     cases(("linen remat", "interleaved"), ("nnx scan with a counter", "1f1b")),
 )
 def test_masks_and_a_tied_embedding_equal_plain_flax(style, schedule):
-    learner, batch = staged(style, 0.0, {"stage": 2}, schedule), token_batch()
-    assert "stage" in specs(learner)["layer.up.kernel"]
-    result, plain = step_of(learner, batch), STYLES[style](nnx.Rngs(0), 0.0)
+    single, batch = staged(style, 0.0, {"stage": 2}, schedule), token_batch()
+    assert "stage" in specs(single)["layer.up.kernel"]
+    result, plain = step_of(single, batch), STYLES[style](nnx.Rngs(0), 0.0)
     reference = in_plain_linen if style.startswith("linen") else in_plain_flax
     assert_same(result, *reference(plain, result.parameters, batch))
 
@@ -127,10 +129,10 @@ MISTAKES = {
 def test_a_mistake_is_explained_before_the_first_step(mistake):
     make, message = MISTAKES[mistake]
     with pytest.raises(UserError, match=rf"\.py:\d+: .*{message}"):
-        trace(learner_of(Built(make), {"stage": 2}, blocks="layer"), token_batch())
+        trace(run_step_of(Built(make), {"stage": 2}, blocks="layer"), token_batch())
 
 
 @pytest.mark.parametrize("style", ["linen", "nnx scan"])
 def test_a_wrong_name_gets_the_right_one(style):
     with pytest.raises(UserError, match="use one of layer, or wrap"):
-        learner_of(Built(lambda rngs: STYLES[style](rngs, 0.0)), {"stage": 2}, blocks="blocks")
+        run_step_of(Built(lambda rngs: STYLES[style](rngs, 0.0)), {"stage": 2}, blocks="blocks")

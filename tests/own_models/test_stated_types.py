@@ -1,6 +1,7 @@
 """`--compute.dtype bfloat16` keeps a model's parameters, and the types that it states."""
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import jax
@@ -11,29 +12,32 @@ from flax import linen, nnx
 
 from research import ComputeConfig
 from research.errors import UserError
-from research.learner.findings import check_module, findings, unreached
 from research.models.wrapping.effects import place_of_rounded_positions
 from research.models.wrapping.tracing import outputs_of
 from research.parallel.jaxprs.rewriting import equations_of
-from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch, trace
+from research.recipe.evaluation.one_model import (
+    evaluated_totals,
+)
+from research.recipe.findings import check_module, findings, unreached
+from tests.own_models.axes import VOCABULARY, Built, run_step_of, token_batch, trace
 
 MIXED, WIDTH = ComputeConfig(dtype="bfloat16"), 8
 
 
 def mixed(make):
-    return learner_of(Built(make), compute=MIXED)
+    return run_step_of(Built(make), compute=MIXED)
 
 
-def forward_types(learner):
+def forward_types(single):
     """Returns the type of each matmul in the forward pass, in order."""
 
     def call(state):
-        module = learner.structure.merge(state.parameters, state.buffers)
+        module = single.built.structure.merge(state.parameters, state.buffers)
         keys = jax.random.split(jax.random.key(0), 16)
         return outputs_of(module, token_batch() | {"keys": keys})
 
-    with jax.set_mesh(learner.mesh):
-        equations = equations_of(jax.make_jaxpr(call)(learner.abstract_state).jaxpr)
+    with jax.set_mesh(single.mesh):
+        equations = equations_of(jax.make_jaxpr(call)(single.abstract_state).jaxpr)
     return [e.invars[1].aval.dtype.name for e in equations if e.primitive.name == "dot_general"]
 
 
@@ -50,7 +54,7 @@ class WithPositions(linen.Module):
 
 @pytest.mark.exhaustive
 def test_variables_in_the_type_of_the_activations_start_and_stay_as_in_float32():
-    wide, narrow = learner_of(Built(lambda _: WithPositions())), mixed(lambda _: WithPositions())
+    wide, narrow = run_step_of(Built(lambda _: WithPositions())), mixed(lambda _: WithPositions())
     expected, found = ((s.parameters, s.buffers) for s in (wide.init(), narrow.init()))
     jax.tree.map(lambda *two: np.testing.assert_array_equal(*two, strict=True), found, expected)
     with jax.set_mesh(narrow.mesh):
@@ -86,17 +90,17 @@ NETS = {"linen": lambda others, head, _: LinenNet(others, head), "nnx": Net}
 @pytest.mark.parametrize("api", NETS)
 @pytest.mark.parametrize("stated", [("dtype", jnp.float32), ("precision", "highest")], ids=str)
 def test_a_layer_keeps_what_only_it_states(api, stated):
-    learner = mixed(lambda rngs: NETS[api](None, (stated,), rngs))
-    assert forward_types(learner) == ["bfloat16", "float32"]
-    [sentence] = unreached(learner)
+    single = mixed(lambda rngs: NETS[api](None, (stated,), rngs))
+    assert forward_types(single) == ["bfloat16", "float32"]
+    [sentence] = unreached(single)
     assert "leaves 1 matmuls in float32" in sentence and "test_stated_types.py" in sentence
 
 
 @pytest.mark.parametrize("api", NETS)
 def test_the_float32_of_all_layers_is_overridden_and_named(api):
-    learner = mixed(lambda rngs: NETS[api](jnp.float32, (("dtype", jnp.float32),), rngs))
-    assert forward_types(learner) == ["bfloat16", "bfloat16"]
-    [sentence] = unreached(learner)
+    single = mixed(lambda rngs: NETS[api](jnp.float32, (("dtype", jnp.float32),), rngs))
+    assert forward_types(single) == ["bfloat16", "bfloat16"]
+    [sentence] = unreached(single)
     assert "overrides the float32" in sentence and "head" in sentence
 
 
@@ -126,9 +130,9 @@ class WithKernel(linen.Module):
 
 
 def test_a_model_that_needs_16_bits_traces_and_its_rounded_positions_are_refused():
-    trace(learner := mixed(lambda _: WithKernel()), token_batch())
+    trace(single := mixed(lambda _: WithKernel()), token_batch())
     with pytest.raises(UserError, match=r"test_stated_types\.py.* positions or angles in bfloat16"):
-        check_module(learner)
+        check_module(single)
 
 
 @pytest.mark.parametrize(
@@ -180,10 +184,12 @@ class OwnNet(nnx.Module):
 )
 def test_own_matmuls_are_narrow_except_in_a_layer_that_states_float32(settings, expected):
     blocks = "layers" if "scan" in settings else None
-    learner = learner_of(Built(OwnNet), blocks=blocks, compute=replace(MIXED, **settings))
-    state = learner.abstract_state
-    with jax.set_mesh(learner.mesh):
-        traced = jax.make_jaxpr(learner.totals)(state.parameters, state.buffers, token_batch())
+    single = run_step_of(Built(OwnNet), blocks=blocks, compute=replace(MIXED, **settings))
+    state = single.abstract_state
+    with jax.set_mesh(single.mesh):
+        traced = jax.make_jaxpr(partial(evaluated_totals, single))(
+            state.parameters, state.buffers, token_batch()
+        )
     matmuls = (e for e in equations_of(traced.jaxpr) if e.primitive.name == "dot_general")
     assert [each.invars[1].aval.dtype.name for each in matmuls] == expected
-    assert (__file__ in findings(learner).get("rewritten", "")) == ("bfloat16" in expected)
+    assert (__file__ in findings(single).get("rewritten", "")) == ("bfloat16" in expected)

@@ -1,5 +1,7 @@
 """A model finds what it has in plain Flax: a mesh, transforms of JAX, and its own sharding."""
 
+from functools import partial
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,15 +13,18 @@ import research
 from research.algorithms import DPSGD, GradientAveraging
 from research.errors import UserError
 from research.layers import Blocks
-from research.learner.findings import unreached
 from research.parallel.jaxprs.rewriting import equations_of
+from research.recipe.evaluation.one_model import (
+    evaluated_totals,
+)
+from research.recipe.findings import unreached
 from tests.laws.run import largest_error
 from tests.own_models.axes import (
     VOCABULARY,
     Built,
     assert_same,
     experiment_of,
-    learner_of,
+    run_step_of,
     specs,
     step_of,
     token_batch,
@@ -81,9 +86,9 @@ def mapped(axis, keeps_mesh=False, rows="data"):
     ],
 )
 def test_a_shard_map_equals_the_function_of_whole_arrays(function, mesh):
-    learner = learner_of(network(function), {"tensor": 2} | mesh, blocks="layers", rules=RULES)
-    expected = step_of(learner_of(network(centered), blocks="layers"), token_batch())
-    assert_same(step_of(learner, token_batch()), expected.metrics["loss"], expected.gradients)
+    single = run_step_of(network(function), {"tensor": 2} | mesh, blocks="layers", rules=RULES)
+    expected = step_of(run_step_of(network(centered), blocks="layers"), token_batch())
+    assert_same(step_of(single, token_batch()), expected.metrics["loss"], expected.gradients)
 
 
 @pytest.mark.exhaustive
@@ -111,7 +116,7 @@ def test_a_shard_map_trains_in_other_ways(way, axis, fixed_secrets):
 
 
 def test_an_axis_of_the_batch_that_no_shard_map_names_is_reported():
-    [sentence] = unreached(learner_of(network(mapped("model")), {"fsdp": 2}))
+    [sentence] = unreached(run_step_of(network(mapped("model")), {"fsdp": 2}))
     assert sentence.startswith("no shard_map of the model names `fsdp`")
 
 
@@ -123,20 +128,20 @@ class Asking(nnx.Embed):
 
 def test_a_model_finds_its_axis_in_the_current_mesh():
     model = Built(lambda rngs: Asking(VOCABULARY, VOCABULARY, rngs=rngs))
-    learner = learner_of(model, {"tensor": 2}, rules={"embedding": (None, "tensor")})
-    assert step_of(learner, token_batch()).metrics["loss"] == pytest.approx(
-        np.log(VOCABULARY), 1e-5
-    )
+    single = run_step_of(model, {"tensor": 2}, rules={"embedding": (None, "tensor")})
+    assert step_of(single, token_batch()).metrics["loss"] == pytest.approx(np.log(VOCABULARY), 1e-5)
 
 
 def test_blocks_keep_the_sharding_that_they_state():
     def split_tokens(_, x):
         return jax.lax.with_sharding_constraint(x, P(None, "tensor", None))
 
-    learner = learner_of(network(split_tokens, Blocks), {"tensor": 2}, rules=RULES)
-    with jax.set_mesh(learner.mesh):
-        state = learner.abstract_state
-        traced = jax.make_jaxpr(learner.totals)(state.parameters, state.buffers, token_batch())
+    single = run_step_of(network(split_tokens, Blocks), {"tensor": 2}, rules=RULES)
+    with jax.set_mesh(single.mesh):
+        state = single.abstract_state
+        traced = jax.make_jaxpr(partial(evaluated_totals, single))(
+            state.parameters, state.buffers, token_batch()
+        )
     stated = [e for e in equations_of(traced.jaxpr) if e.primitive.name == "sharding_constraint"]
     assert {e.params["sharding"].spec[1] for e in stated if e.outvars[0].aval.ndim == 3} == {
         "tensor"
@@ -180,7 +185,7 @@ class Growing(nnx.Embed):
 
 def test_state_that_changes_its_shape_is_explained():
     with pytest.raises(UserError, match=r"changes the shape of seen from \[\] to \[8\]"):
-        trace(learner_of(Built(Growing)), token_batch())
+        trace(run_step_of(Built(Growing)), token_batch())
 
 
 class Tied(linen.Module):
@@ -193,9 +198,9 @@ class Tied(linen.Module):
 @pytest.mark.exhaustive
 def test_a_linen_module_with_rules_reads_its_variables_as_arrays():
     model, batch = Built(lambda _: Tied()), token_batch()
-    learner = learner_of(model, {"tensor": 2}, rules={"embedding": ("tensor", None)})
-    expected = step_of(learner_of(model), batch)
-    assert_same(step_of(learner, batch), expected.metrics["loss"], expected.gradients)
+    single = run_step_of(model, {"tensor": 2}, rules={"embedding": ("tensor", None)})
+    expected = step_of(run_step_of(model), batch)
+    assert_same(step_of(single, batch), expected.metrics["loss"], expected.gradients)
 
 
 @pytest.mark.exhaustive
@@ -205,10 +210,10 @@ def test_a_block_on_stages_may_compute_a_table_while_it_is_traced():
             table = 1 / jnp.arange(1, 17, 2)
         return x * table * float(np.asarray(table)[1])
 
-    learner = learner_of(network(scaled), {"stage": 2, "fsdp": 2}, blocks="layers")
-    plain = learner_of(network(lambda _, x: x / np.arange(1, 17, 2) / 3), blocks="layers")
+    single = run_step_of(network(scaled), {"stage": 2, "fsdp": 2}, blocks="layers")
+    plain = run_step_of(network(lambda _, x: x / np.arange(1, 17, 2) / 3), blocks="layers")
     expected = step_of(plain, token_batch())
-    assert_same(step_of(learner, token_batch()), expected.metrics["loss"], expected.gradients)
+    assert_same(step_of(single, token_batch()), expected.metrics["loss"], expected.gradients)
 
 
 def test_fsdp_leaves_the_kernel_of_a_depthwise_convolution_whole():
@@ -219,5 +224,5 @@ def test_fsdp_leaves_the_kernel_of_a_depthwise_convolution_whole():
     def head(rngs):
         return nnx.Conv(16, VOCABULARY, 1, rngs=rngs)
 
-    found = specs(learner_of(Built(layers), {"data": 2, "fsdp": 2}))
+    found = specs(run_step_of(Built(layers), {"data": 2, "fsdp": 2}))
     assert "fsdp" not in found["layers.1.kernel"] and "fsdp" in found["layers.2.kernel"]

@@ -8,7 +8,7 @@ from flax import nnx
 import research
 from research import ComputeConfig
 from research.errors import UserError
-from research.learner.findings import unreached
+from research.recipe.findings import unreached
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.prepare import prepare
 from tests.laws.models import IMAGES
@@ -18,7 +18,7 @@ from tests.own_models.axes import (
     assert_same,
     experiment_of,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     step_of,
     token_batch,
 )
@@ -67,10 +67,10 @@ class Net(nnx.Module):
 def test_a_split_sequence_changes_nothing(mesh, remat, has_padding):
     batch, blocks = token_batch(), "blocks" if remat or "stage" in mesh else None
     model, compute = Built(lambda rngs: Net(rngs, has_padding)), ComputeConfig(remat=remat)
-    learner = learner_of(model, mesh, blocks=blocks, compute=compute)
-    result, plain = step_of(learner, batch), Net(nnx.Rngs(0), has_padding)
+    single = run_step_of(model, mesh, blocks=blocks, compute=compute)
+    result, plain = step_of(single, batch), Net(nnx.Rngs(0), has_padding)
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, blocks and (blocks,)))
-    [line] = {f"{note.text} {note.place}" for note in learner.notes}
+    [line] = {f"{note.text} {note.place}" for note in single.notes}
     assert "test_unedited_attention.py" in line
     assert ("by heads" if mesh["context"] <= 4 else "stays as it is") in line  # it has 4 heads
 
@@ -85,7 +85,7 @@ def test_a_run_prints_what_it_has_replaced(capsys):
 @pytest.mark.exhaustive
 def test_a_sequence_that_does_not_divide_is_padded():
     batch = token_batch()
-    result = step_of(learner_of(Built(Net), {"context": 3}), batch)
+    result = step_of(run_step_of(Built(Net), {"context": 3}), batch)
     assert_same(result, *in_plain_flax(Net(nnx.Rngs(0)), result.parameters, batch, None))
 
 
@@ -99,7 +99,7 @@ def test_a_model_without_tokens_gets_a_warning_with_an_axis_that_helps():
 def test_a_context_mesh_needs_fused_attention():
     compute = research.ComputeConfig(fused_attention=False)
     with pytest.raises(UserError, match="--compute.fused-attention True"):
-        learner_of(Built(Net), {"context": 2}, compute=compute)
+        run_step_of(Built(Net), {"context": 2}, compute=compute)
 
 
 @pytest.mark.exhaustive

@@ -17,7 +17,7 @@ from tests.own_models.axes import (
     assert_same,
     experiment_of,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     step_of,
     token_batch,
 )
@@ -67,8 +67,8 @@ def test_groups_and_uneven_layers_have_the_gradients_of_one_device(
     sizes, container, mesh, schedule
 ):
     model, batch = Built(lambda rngs: Network(sizes, container, rngs)), token_batch()
-    staged = learner_of(model, {"stage": 2} | mesh, schedule, 4, blocks="layers")
-    result, expected = step_of(staged, batch, True), step_of(learner_of(model), batch)
+    staged = run_step_of(model, {"stage": 2} | mesh, schedule, 4, blocks="layers")
+    result, expected = step_of(staged, batch, True), step_of(run_step_of(model), batch)
     assert_same(result, expected.metrics["loss"], staged.stack.stacked(expected.gradients))
     assert result.evaluated == pytest.approx(expected.metrics["loss"], rel=2e-5)
     kernels = [w for w in jax.tree.leaves(staged.shards["layers"]) if w.ndim > 2]
@@ -79,8 +79,8 @@ def test_groups_and_uneven_layers_have_the_gradients_of_one_device(
 @pytest.mark.parametrize("settings", [{"dropout": 0.1}, {"experts": 2}], ids=str)
 def test_our_transformer_takes_uneven_layers(settings):
     model, batch = TransformerConfig(layers=3, width=16, heads=2, **settings), token_batch()
-    result = step_of(learner_of(model, {"stage": 2, "tensor": 2, "fsdp": 2}), batch)
-    expected = step_of(learner_of(model), batch)
+    result = step_of(run_step_of(model, {"stage": 2, "tensor": 2, "fsdp": 2}), batch)
+    expected = step_of(run_step_of(model), batch)
     assert_same(result, expected.metrics["loss"], expected.gradients)
 
 
@@ -94,7 +94,7 @@ def two_views(model, x, *arguments):
 def test_two_calls_of_the_blocks_equal_plain_flax(container):
     model = Built(lambda rngs: Classifier(rngs, container, two_views))
     batch, plain = token_batch(per_token=False), Classifier(nnx.Rngs(0), run=two_views)
-    result = step_of(learner_of(model, {"stage": 2}, blocks="encoder.layers"), batch)
+    result = step_of(run_step_of(model, {"stage": 2}, blocks="encoder.layers"), batch)
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("encoder", "layers")))
 
 
@@ -124,5 +124,5 @@ def test_the_stages_of_our_transformer_read_a_teachers_probabilities():
     model, batch = TransformerConfig(layers=2, width=16, heads=2), token_batch()
     shape = *batch["targets"].shape, VOCABULARY
     batch["soft"] = jax.nn.softmax(jax.random.normal(jax.random.key(0), shape))
-    result, expected = (step_of(learner_of(model, mesh), batch) for mesh in ({"stage": 2}, {}))
+    result, expected = (step_of(run_step_of(model, mesh), batch) for mesh in ({"stage": 2}, {}))
     assert_same(result, expected.metrics["loss"], expected.gradients)

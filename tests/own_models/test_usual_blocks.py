@@ -18,7 +18,7 @@ from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.pipelines.cutting import cut
 from research.parallel.pipelines.graph import LayerGraph, layer_scope
 from research.run_folder.storage.saving.checkpoints import Checkpoints
-from tests.own_models.axes import VOCABULARY, Built, assert_same, learner_of, step_of, token_batch
+from tests.own_models.axes import VOCABULARY, Built, assert_same, run_step_of, step_of, token_batch
 
 WIDTH = 8
 
@@ -107,8 +107,8 @@ def exhaustive(*values):
 )
 def test_loss_and_gradients_with_dropout_are_those_without_named_blocks(style, mesh, schedule):
     model, batch = Built(STYLES[style]), token_batch()
-    staged = learner_of(model, {"stage": 2} | mesh, schedule, blocks="layers")
-    result, expected = step_of(staged, batch), step_of(learner_of(model), batch)
+    staged = run_step_of(model, {"stage": 2} | mesh, schedule, blocks="layers")
+    result, expected = step_of(staged, batch), step_of(run_step_of(model), batch)
     assert_same(result, expected.metrics["loss"], staged.stack.stacked(expected.gradients))
 
 
@@ -120,9 +120,9 @@ def test_a_part_of_a_list_is_staged_if_the_other_blocks_differ():
         return model
 
     with pytest.raises(UserError, match=r"name only equal ones, as in layers\[1:\]"):
-        learner_of(Built(make), {"stage": 2}, blocks="layers")
-    staged, batch = learner_of(Built(make), {"stage": 2}, blocks="layers[1:-1]"), token_batch()
-    result, expected = step_of(staged, batch), step_of(learner_of(Built(make)), batch)
+        run_step_of(Built(make), {"stage": 2}, blocks="layers")
+    staged, batch = run_step_of(Built(make), {"stage": 2}, blocks="layers[1:-1]"), token_batch()
+    result, expected = step_of(staged, batch), step_of(run_step_of(Built(make)), batch)
     assert_same(result, expected.metrics["loss"], staged.stack.stacked(expected.gradients))
 
 

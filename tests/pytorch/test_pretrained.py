@@ -324,7 +324,7 @@ def test_a_run_splits_frozen_weights_and_trains_the_adapter_like_pytorch(tmp_pat
         mesh=research.MeshConfig(fsdp=2, tensor=2, stage=2),
         run=research.RunConfig(steps=1, directory=str(tmp_path / "run")),
     )
-    frozen = research.prepare(experiment).training.engine.single.frozen.abstract
+    frozen = research.prepare(experiment).training.engine.single.built.frozen.abstract
     stack = frozen["base_model"]["model"]["model"]["layers"]["mlp"]["up_proj"]["weight"]
     assert np.prod(stack.sharding.shard_shape(stack.shape)) * 8 == stack.size
 

@@ -36,16 +36,16 @@ from research.algorithms.setup import Setup
 from research.base.configuration import NonNegativeInt, multiples_near
 from research.data.source import weighted
 from research.errors import UserError
-from research.learner import (
+from research.optimizers import Optimizer
+from research.parallel.spmd.layout import constrain
+from research.parallel.spmd.mesh import MeshConfig
+from research.recipe import (
     Batch,
-    Learner,
+    RunStep,
     StepMetrics,
     TrainState,
     num_rows,
 )
-from research.optimizers import Optimizer
-from research.parallel.spmd.layout import constrain
-from research.parallel.spmd.mesh import MeshConfig
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class BackupWorkers(AsynchronousAlgorithm):
             )
 
     def engine(self, setup: Setup) -> "BackupWorkersEngine":
-        single, needed = setup.learner(), self.workers - self.backup
+        single, needed = setup.run_step(), self.workers - self.backup
         sent = SentPart.of(single)
         round_trip = self.round_trip_seconds(2 * sent.size(single.shards))
         timeline = BackupTimeline(self.durations, self.workers, needed, setup.seed, round_trip)
@@ -83,7 +83,7 @@ class BackupWorkersEngine(Engine):
 
     takes_turns = True
 
-    def __init__(self, single: Learner, timeline: "BackupTimeline", sent: SentPart):
+    def __init__(self, single: RunStep, timeline: "BackupTimeline", sent: SentPart):
         super().__init__(single)
         self.timeline = timeline
         self._message_bytes = sent.size(single.shards)

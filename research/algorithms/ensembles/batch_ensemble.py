@@ -47,15 +47,15 @@ from research.communication.collective import DEVICE, SPLIT, on_devices
 from research.communication.message import Expected, of_leaves, sent
 from research.data.sampling.members import MemberData
 from research.errors import UserError
-from research.learner import Batch, Learner, StepMetrics, Sums, TrainState, key_of_model
-from research.learner.evaluation.combination import Combination
-from research.learner.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
 from research.losses.loss import mean_loss
 from research.models import CifarResNetConfig, CNNConfig, LinearConfig, MLPConfig, ResNetConfig
 from research.models.wrapping.building import ShardedModel
 from research.optimizers.optimizer import SKIPPED_IN_STEP, unless_skipped
 from research.parallel.spmd.layout import abstract
 from research.parallel.weight_rules.optimizer_sharding import state_shardings
+from research.recipe import Batch, RunStep, StepMetrics, Sums, TrainState, key_of_model
+from research.recipe.evaluation.combination import Combination
+from research.recipe.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
 
 SHARED, ROWS, COLUMNS, VECTORS = "shared", "rows", "columns", "member_vectors"
 """Parts of the parameters: W, r, s, and the vectors of each member."""
@@ -85,7 +85,7 @@ class BatchEnsemble(SideBySideEnsemble):
                 "resnet or cifar-resnet, or --algorithm deep-ensemble"
             )
         engine = BatchEnsembleEngine(
-            setup.learner(),
+            setup.run_step(),
             self.num_members(setup.mesh),
             self.combination_for(setup.loss),
             self.current_schedule,
@@ -146,7 +146,7 @@ class BatchEnsembleEngine(EnsembleEngine):
 
     own_batches = True
 
-    def __init__(self, single: Learner, count: int, combination: Combination, schedule: Schedule):
+    def __init__(self, single: RunStep, count: int, combination: Combination, schedule: Schedule):
         super().__init__(single, count, combination, schedule)
         self.models_per_device = self.replicas.per_device
 
@@ -183,8 +183,8 @@ class BatchEnsembleEngine(EnsembleEngine):
 
     def initial(self, weights: Tree = None) -> BatchEnsembleState:
         parameters, buffers = self.single.start(weights)
-        parameters = self.single.in_order(parameters)
-        key = jax.random.fold_in(jax.random.key(self.single.seed), 2)
+        parameters = self.single.layout.listed(parameters)
+        key = jax.random.fold_in(jax.random.key(self.single.built.seed), 2)
         keys = jax.vmap(partial(jax.random.fold_in, key))(self._member_indexes())
         parts = jax.vmap(lambda key: split_parameters(parameters, key))(keys)
         parts[SHARED] = replica_at(parts[SHARED], 0)
@@ -250,11 +250,11 @@ class BatchEnsembleEngine(EnsembleEngine):
         return self._merged({SHARED: shared, **member.parameters}), member.buffers
 
     def _merged(self, parts: Tree) -> Tree:
-        return self.single.to_pipeline_layout(merge_parameters(parts))
+        return self.single.layout.layers.stored(merge_parameters(parts))
 
     def parameters(self, state: BatchEnsembleState) -> Tree:
         """Returns the parameters of member 0, in the layout of the model."""
-        return self.single.in_order(self._first_model(state)[0], spreads=False)
+        return self.single.layout.layers.listed(self._first_model(state)[0])
 
     def extra_metrics(self, step: int, state: BatchEnsembleState) -> dict[str, Any]:
         """Returns the bytes that a device sends: `bytes_sent` per step, and `bytes_sent_total` in

@@ -55,21 +55,21 @@ from research.base.meanings import STATE, declare
 from research.communication.collective import SPLIT, on_devices
 from research.data.sampling.members import MemberData
 from research.errors import UserError
-from research.learner import Batch, Learner, StepMetrics, TrainState, key_of_model
-from research.learner.evaluation.combination import Combination
-from research.learner.objectives import Turns
-from research.learner.placed_model import shardings_of
-from research.learner.stack import Schedule, map_models, replica_at, stacked_sharding
 from research.losses.loss import mean_loss
 from research.models.model import override_dropout
 from research.models.optional_methods import HasMaskableUnits
 from research.models.wrapping.own_collectives import without_manual_axes
 from research.optimizers import Optax, Optimizer, OwnScheduledOptimizer, with_learning_rate
 from research.optimizers.optimizer import SKIPPED_IN_STEP
+from research.parallel.spmd.fsdp import shardings_of
 from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.jit import Jit
 from research.parallel.weight_rules.optimizer_sharding import placed_state
+from research.recipe import Batch, RunStep, StepMetrics, TrainState, key_of_model
+from research.recipe.evaluation.combination import Combination
+from research.recipe.objectives import Turns
+from research.recipe.stack import Schedule, map_models, replica_at, stacked_sharding
 
 Values = dict[str, Any]
 """Hyperparameters by name: float32 arrays [members], or [] for one member."""
@@ -241,7 +241,7 @@ class DeepEnsemble(SideBySideEnsemble):
             width=self.widths,
         )
         engine = DeepEnsembleEngine(
-            setup.learner(),
+            setup.run_step(),
             count,
             self.combination_for(setup.loss),
             self.current_schedule,
@@ -279,7 +279,7 @@ class DeepEnsembleEngine(EnsembleEngine):
 
     def __init__(
         self,
-        single: Learner,
+        single: RunStep,
         count: int,
         combination: Combination,
         schedule: Schedule,
@@ -314,7 +314,7 @@ class DeepEnsembleEngine(EnsembleEngine):
     # A step: ∇ℓ(θ_m; batch of m), then the update -------------------------------------------------
 
     def _optimizer(self, values: Values) -> optax.GradientTransformation:
-        if isinstance(self.single.loss, Turns):
+        if isinstance(self.single.built.loss, Turns):
             return self.single.optimizer
         return self.single.fitted(self.hyperparameters.optimizer(values))
 
@@ -356,7 +356,7 @@ class DeepEnsembleEngine(EnsembleEngine):
         buffers: Tree,
         batch: Batch,
     ) -> Any:
-        """Returns gradients, sums and buffers of one member, like `Learner.gradients`."""
+        """Returns gradients, sums and buffers of one member, like `RunStep.gradients`."""
         key = key_of_model(self.single.key(step), number)
         with override_dropout(values.get("dropout")):
             # The votes of PATE are private only if no member sees the examples of another.

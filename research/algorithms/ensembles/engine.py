@@ -30,21 +30,6 @@ from research.data.privacy_units import Units
 from research.data.sampling.members import MemberData
 from research.errors import UserError
 from research.hosts.group.processes import to_host
-from research.learner import Batch, Learner
-from research.learner.evaluation.combination import (
-    Combination,
-    CombinationName,
-    combination,
-    mean_of_outputs,
-)
-from research.learner.evaluation.ensembles import (
-    MemberPredictions,
-    Predictions,
-    evaluate_ensemble,
-    predict_batches,
-)
-from research.learner.objectives import arranged, evaluation_keys
-from research.learner.stack import Schedule, check_divides, map_models, replica_at, schedule_for
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.models.model import inputs_of
 from research.models.wrapping.any_module import forward, predicted
@@ -54,6 +39,22 @@ from research.parallel.spmd.layout import (
     batch_for_all_members,
     batch_of_each_member,
 )
+from research.recipe import Batch, RunStep
+from research.recipe.evaluation.combination import (
+    Combination,
+    CombinationName,
+    combination,
+    mean_of_outputs,
+)
+from research.recipe.evaluation.ensembles import (
+    MemberPredictions,
+    Predictions,
+    evaluate_ensemble,
+    predict_batches,
+)
+from research.recipe.evaluation.one_model import evaluated_totals, loss_chunks
+from research.recipe.objectives import arranged, evaluation_keys
+from research.recipe.stack import Schedule, check_divides, map_models, replica_at, schedule_for
 
 ACTIVE = -1
 """Value of `frozen_at` for a member that is not frozen."""
@@ -79,15 +80,15 @@ class EnsembleEngine(Engine):
 
     def __init__(
         self,
-        single: Learner,
+        single: RunStep,
         count: int,
         combination: Combination,
         schedule: Schedule = "scan",
     ):
         super().__init__(single)
         # Embeddings of different members have nothing in common, and their mean has no meaning.
-        has_embeddings = single.loss.compares_examples and not single.has_own_objective
-        if has_embeddings and len(outputs := jax.tree.leaves(single.outputs())) > 1:
+        has_embeddings = single.built.loss.compares_examples and not single.built.has_own_objective
+        if has_embeddings and len(outputs := jax.tree.leaves(single.built.outputs())) > 1:
             raise UserError(
                 f"an ensemble combines the outputs of its members, but this model has "
                 f"{len(outputs)} outputs: return one array, or choose another --algorithm"
@@ -99,7 +100,7 @@ class EnsembleEngine(Engine):
     @property
     def classifies(self) -> bool:
         """Whether the members predict the probabilities of classes, rather than numbers."""
-        return isinstance(self.single.loss, CrossEntropy)
+        return isinstance(self.single.built.loss, CrossEntropy)
 
     @property
     def count(self) -> int:
@@ -159,11 +160,13 @@ class EnsembleEngine(Engine):
     # Predictions ----------------------------------------------------------------------------------
 
     def totals(self, state: Any, batch: Batch) -> Totals:
-        if not isinstance(self.single.loss, Loss):
+        if not isinstance(self.single.built.loss, Loss):
             return self._mean_of_totals(state, batch)
         keys, module = evaluation_keys(batch), self.single.module(*self._first_model(state))
         outputs = self._combine(state, batch | {"keys": keys})
-        return self.single.loss.of_model(module, keys).totals(outputs, arranged(module, batch))
+        return self.single.built.loss.of_model(module, keys).totals(
+            outputs, arranged(module, batch)
+        )
 
     def _mean_of_totals(self, state: Any, batch: Batch) -> Totals:
         """Returns the mean over the active members of an objective, which has no outputs."""
@@ -171,7 +174,7 @@ class EnsembleEngine(Engine):
 
         def on_device(batch: Batch, shared: Tree, members: Member) -> Totals:
             def totals(member: Member) -> Totals:
-                return self.single.totals(*self._model_of(shared, member), batch)
+                return evaluated_totals(self.single, *self._model_of(shared, member), batch)
 
             return map_models(self._schedule, totals, members)
 
@@ -363,7 +366,7 @@ class EnsembleTraining(Training):
         super().__init__(setup, engine, batches, batch_layout, evaluation_layout)
         self._ood_data = ood_data
         # A combination needs all logits at once, of which training may hold only a chunk.
-        self.rows_at_once //= engine.single.loss_chunks(self.rows_at_once)
+        self.rows_at_once //= loss_chunks(engine.single, self.rows_at_once)
 
     def summary(self) -> str:
         count = self.engine.count

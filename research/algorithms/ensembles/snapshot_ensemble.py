@@ -40,11 +40,11 @@ from research.base import Tree
 from research.communication.collective import SPLIT
 from research.communication.message import Expected, expected_sum
 from research.data import Batches
-from research.learner import Batch, Learner, StepMetrics, TrainState
-from research.learner.evaluation.combination import Combination
-from research.learner.stack import model_at, stack_copies, stacked_sharding, with_model_at
 from research.optimizers import with_learning_rate
 from research.parallel.spmd.layout import abstract, bytes_per_device, shared_batch
+from research.recipe import Batch, RunStep, StepMetrics, TrainState
+from research.recipe.evaluation.combination import Combination
+from research.recipe.stack import model_at, stack_copies, stacked_sharding, with_model_at
 
 NOT_STARTED = 0
 """Value of `frozen_at` for a member that has not started."""
@@ -65,7 +65,7 @@ class SnapshotEnsemble(EnsembleAlgorithm):
         peak = with_learning_rate(setup.optimizer).learning_rate
         schedule = cyclic_learning_rate(peak, setup.steps, count)
         engine = SnapshotEnsembleEngine(
-            setup.learner(schedule), count, self.combination_for(setup.loss), setup.steps
+            setup.run_step(schedule), count, self.combination_for(setup.loss), setup.steps
         )
         return EnsembleTraining(
             setup,
@@ -112,7 +112,7 @@ class SnapshotEnsembleEngine(EnsembleEngine):
 
     evaluates_average = False  # a member is the end of a cycle
 
-    def __init__(self, single: Learner, count: int, combination: Combination, steps: int):
+    def __init__(self, single: RunStep, count: int, combination: Combination, steps: int):
         super().__init__(single, count, combination)
         self._steps_per_cycle = steps_per_cycle(steps, count)
         self.copies = count

@@ -15,11 +15,11 @@ from research.algorithms.replicated.engine.step import ReplicatedStep
 from research.algorithms.step_state import State
 from research.base import Tree
 from research.errors import UserError
-from research.learner.stack import Schedule, replica_at
 from research.parallel.jaxprs.strict_flags import lifting_flags
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.initial_state import Creation
 from research.parallel.steps.jit import Jit
+from research.recipe.stack import Schedule, replica_at
 
 NO_EXCHANGE = Rule(
     init=lambda parameters: (),

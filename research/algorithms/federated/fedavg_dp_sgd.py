@@ -34,9 +34,9 @@ from research.algorithms.federated.engine.method import (
 )
 from research.base.configuration import PositiveInt
 from research.data import Cohorts
-from research.learner import TrainState
-from research.learner.gradient_average import zeros_if_fixed
 from research.privacy import gaussian
+from research.recipe import TrainState
+from research.recipe.gradient_average import zeros_if_fixed
 
 
 @dataclass(frozen=True)

@@ -52,7 +52,7 @@ from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare
-from research.learner import Batch
+from research.recipe import Batch
 
 ARRIVAL_ORDER = 2**32
 """Second word of the random key for the order of arrivals, which no other use of the seed has."""
@@ -108,7 +108,7 @@ class BufferedRound(RoundOfRun):
     def client_ranks(self, step: int) -> np.ndarray:
         """Returns the ranks of the clients of a round in the order of their arrival, int32
         [cohort]."""
-        key = np.array([self.single.seed % 2**64, ARRIVAL_ORDER], np.uint64)
+        key = np.array([self.single.built.seed % 2**64, ARRIVAL_ORDER], np.uint64)
         generator = np.random.Generator(np.random.Philox(key=key, counter=step))
         return generator.permutation(self.population.cohort).astype(np.int32)
 

@@ -24,7 +24,7 @@ class Synchronous(AuditableAlgorithm):
     offloads: ClassVar[tuple[Offload, ...]] = "optimizer", "all"
 
     def build(self, setup: Setup) -> Training:
-        engine = SynchronousEngine(setup.learner(outside=(), any_order=type(self) is Synchronous))
+        engine = SynchronousEngine(setup.run_step(outside=(), any_order=type(self) is Synchronous))
         return on_shared_batches(setup, engine, kind=AuditableTraining)
 
 

@@ -8,8 +8,8 @@ import jax.numpy as jnp
 
 from research.algorithms.asynchronous.engine.server import ServerEngine, WorkerStep
 from research.deployment.actors.server import Lease, Push
-from research.learner import Batch
 from research.optimizers.optimizer import SKIPPED_IN_STEP
+from research.recipe import Batch
 
 
 class Worker:

@@ -39,7 +39,7 @@ from research.deployment.federation.server_setup import setup_of_server
 from research.deployment.federation.submissions import read_declined
 from research.errors import UserError
 from research.hosts.group.log import log, warn_of_failure
-from research.learner.evaluation.scores import describe_scores, score_sums, scores_of
+from research.recipe.evaluation.scores import describe_scores, score_sums, scores_of
 from research.run_folder.storage.folder import write_atomically
 from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.saved_experiment import SCHEMA, own_source

@@ -24,8 +24,8 @@ from research.deployment.federation.deployable import federated
 from research.deployment.federation.first_round import with_any_schema
 from research.errors import UserError
 from research.experiment import Experiment
-from research.learner import Learner
 from research.privacy.keys import KEY_BYTES
+from research.recipe import RunStep
 from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
 from research.runs.opening import check_model_and_loss
 from research.runs.preparation.initial_weights import fitting_weights, without_adapters
@@ -95,10 +95,10 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
     return training
 
 
-def _check_base(place: str, learner: Learner) -> None:
+def _check_base(place: str, single: RunStep) -> None:
     """Raises UserError if the weights at `place` are of another model."""
-    for part in (learner.frozen.abstract, without_adapters(learner.shards)):
-        weights = fitting_weights(place, learner, part, is_part=True)
+    for part in (single.built.frozen.abstract, without_adapters(single.shards)):
+        weights = fitting_weights(place, single, part, is_part=True)
     weights.check_tied_head()
 
 

@@ -6,7 +6,7 @@ matmuls that are left, except in the layers that this file marks as pinned.
 
 A layer that states float32 keeps it, unless nearly all layers do: that is the default of a config.
 
-`research.learner.model_parts` runs the blocks in a scan.
+`research.parallel.pipelines.parts` runs the blocks in a scan.
 """
 
 import copy

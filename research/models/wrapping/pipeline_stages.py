@@ -40,8 +40,6 @@ from research.parallel.layer_stacks.find import (
     repeated_members,
     stacks_by_shape,
 )
-from research.parallel.layer_stacks.paths import keys_of
-from research.parallel.layer_stacks.rows import LayerOrder, arranged, rows_of
 from research.parallel.layer_stacks.stacks import Stack, is_below
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.pipelines.pieces import ANYWHERE
@@ -232,32 +230,6 @@ def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
             )
         if count:
             check_enough_layers(stack_of(module).name or path_text(path), count, stages, rounds)
-
-
-def into_rounds(parameters: Tree, rounds: int, blocks: Path, order: LayerOrder = ()) -> Tree:
-    """Turns the `blocks` [layers, ...] into [rounds, layers per round, ...], in this `order`."""
-
-    def reshape(leaf: jax.Array) -> jax.Array:
-        rows = arranged(leaf, order)
-        return rows if rounds == 1 else rows.reshape(rounds, -1, *leaf.shape[1:])
-
-    return _map_at(reshape, parameters, blocks) if rounds > 1 or order else parameters
-
-
-def out_of_rounds(parameters: Tree, rounds: int, blocks: Path, order: LayerOrder = ()) -> Tree:
-    """Inverts `into_rounds`."""
-
-    def reshape(leaf: jax.Array) -> jax.Array:
-        return arranged(leaf if rounds == 1 else leaf.reshape(-1, *leaf.shape[2:]), rows_of(order))
-
-    return _map_at(reshape, parameters, blocks) if rounds > 1 or order else parameters
-
-
-def _map_at(function: Any, tree: Tree, path: Path) -> Tree:
-    def apply(keys: Path, leaf: jax.Array) -> jax.Array:
-        return function(leaf) if path and is_below(keys_of(keys), path) else leaf
-
-    return jax.tree_util.tree_map_with_path(apply, tree)
 
 
 class _Weights(NamedTuple):

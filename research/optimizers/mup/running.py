@@ -1,6 +1,6 @@
 """Applies a run's μP inside of its optimizers, between their clipping and their moving average.
 
-The settings of an optimizer build it without a model. A learner later passes it to `following`,
+The settings of an optimizer build it without a model. A run later passes it to `following`,
 and the parts that were marked by `scaled_by_mup` and `clipped_by_mup` then take its factors.
 """
 

@@ -47,6 +47,7 @@ from research.parallel.jaxprs.rewriting import Note, with_rewrites
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.layer_stacks.stacks import join_at, split_at
+from research.parallel.layer_stacks.stored_layout import StoredLayout
 from research.parallel.pipelines.cutting import NoLayers
 from research.parallel.pipelines.parts import Layered, ModelLayers, in_a_scan
 from research.parallel.pipelines.piece_stages import Uncut, in_pieces
@@ -60,7 +61,6 @@ from research.parallel.rewrites.locality.local_examples import (
 from research.parallel.rewrites.order import RewriteSettings, Stage, rewrites_for
 from research.parallel.spmd.fsdp import (
     are_whole,
-    gather_once,
     in_dtypes,
     whole_on_stages,
     whole_parameters,
@@ -84,14 +84,7 @@ gets the weights with their layers listed, as the user has written them."""
 class Division:
     """How microbatches and devices divide the work on a gradient."""
 
-    zero: int
-    """Stage of ZeRO: 1, 2 or 3. It is 3 if the mesh has no `fsdp`."""
-    stored: Tree
-    """The shapes and shardings of the parameters before a step."""
-    sent: Tree
-    """The parameters' shards, in the dtypes in which stages 1 and 2 of ZeRO all-gather them."""
-    shards: Tree
-    """The shapes and shardings of the gradients."""
+    layout: StoredLayout
     microbatches: int = 1
     by_device: bool = False
     """Whether a device can add up the gradients of its microbatches before it sends them. It then
@@ -105,24 +98,12 @@ class Division:
     Each device then computes its gradient alone, as with `by_device`. So it holds only for a
     model that does not mix examples."""
 
-    def in_dtypes_of(self, parameters: Tree) -> "Division":
-        """Returns the division for `parameters` that may have other dtypes than their example."""
-
-        def retyped(shapes: Tree) -> Tree:
-            return jax.tree.map(lambda old, new: old.update(dtype=new.dtype), shapes, parameters)
-
-        return replace(
-            self, stored=retyped(self.stored), sent=retyped(self.sent), shards=retyped(self.shards)
-        )
-
     def gathered(self, parameters: Tree) -> Tree:
-        """Returns the `parameters` as a pass needs them. In stage 3, each layer gathers its own."""
-        if self.zero == 3:
-            return parameters
-        whole = gather_once(parameters, self.stored, self.sent, keeps_dtypes=True)
-        if self.keeps_sent_dtypes:
+        """Returns the `parameters` as a pass needs them."""
+        whole = self.layout.gathered(parameters, keeps_sent_dtypes=True)
+        if self.layout.zero == 3 or self.keeps_sent_dtypes:
             return whole
-        wide = in_dtypes(whole, self.stored)
+        wide = in_dtypes(whole, self.layout.parameters)
         if (path := self.scanned) is None:
             return wide
         return join_at(split_at(whole, path).layers, split_at(wide, path).shared, path)
@@ -141,8 +122,9 @@ def summed_gradient(
     """
     parameters = division.gathered(parameters)
     gradient = _over_microbatches(objective, on_stages, division)
-    if division.zero < 3 and division.by_device:  # otherwise, each microbatch scatters its own
-        gradient = partial(scattered_once, gradient, division.shards)
+    layout = division.layout
+    if layout.zero < 3 and division.by_device:  # otherwise, each microbatch scatters its own
+        gradient = partial(scattered_once, gradient, layout.shards)
     return gradient(parameters, batch)
 
 
@@ -151,10 +133,11 @@ def _over_microbatches(
 ) -> GradientFunction:
     """Returns the function that sums the gradient over the microbatches: a pipeline, or a loop."""
     count = division.microbatches
+    layout = division.layout
     if on_stages is not None:
-        return on_stages if division.zero == 3 else partial(_with_whole_parameters, on_stages)
-    if division.zero < 3:
-        return partial(scattered_gradient, objective, microbatches=count, shards=division.shards)
+        return on_stages if layout.zero == 3 else partial(_with_whole_parameters, on_stages)
+    if layout.zero < 3:
+        return partial(scattered_gradient, objective, microbatches=count, shards=layout.shards)
     # Without a mesh axis `data`, there is no all-reduce that `by_device` could postpone.
     has_data = jax.sharding.get_abstract_mesh().shape.get("data", 1) > 1
     return partial(

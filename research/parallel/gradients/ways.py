@@ -4,7 +4,7 @@
     by a plan     `microbatches/` has proven what runs before, in and after the parts
     by calls      the loss is a sum that accepts any number of examples, so each part calls it
 
-A run and a step ask the same question here, and give the answer to `engine.py`.
+Only a statement allows calls: that of a run about our own models, or the user's.
 """
 
 from dataclasses import dataclass, replace
@@ -32,6 +32,10 @@ from research.parallel.spmd.mesh import on_one_device
 class Mixing(Enum):
     """Whether a microbatch may compute layers that mix examples, as if it were the batch."""
 
+    ABSENT = auto()
+    """The loss is known to add up examples that never meet."""
+    ALSO_IN_LOSS = auto()
+    """The user wants the loss itself to see one microbatch at a time."""
     ACCEPTED = auto()
     """The user has stated `independent_examples`."""
     UNSTATED = auto()
@@ -69,7 +73,13 @@ class Way:
     obstacle: Obstacle | None = None
 
 
-def way_of(
+SCALES = Obstacle(
+    "microbatches cannot divide Flax's float8 layers, whose backward pass changes their scales",
+    fix="state --independent-examples True, and each scale gets its largest value",
+)
+
+
+def proven_way(
     loss: BatchFunction,
     arguments: tuple[Tree, Tree, Tree],
     microbatches: int,
@@ -78,8 +88,6 @@ def way_of(
 ) -> Way:
     """Returns the way for `loss(weights, batch, others)`. The `blocks` are the numbers of the
     weights that belong to layers."""
-    if microbatches == 1:
-        return Way()
     shapes = jax.tree.map(abstract_value, arguments)
     request = Request(loss, shapes, microbatches, num_parts("batch"), blocks)
     plan = plan_for(request)

@@ -19,20 +19,18 @@ from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.excess_traffic import Needs
 from research.parallel.compiling.memory_budget import Limit
 from research.parallel.dimensions.work import work_of
+from research.parallel.gradients.engine import Engine, Outcome
 from research.parallel.gradients.padding_probe import is_worth_probing
-from research.parallel.gradients.step import Division
 from research.parallel.gradients.ways import Mixing
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.strict_flags import has_lifted_flags, lifting_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt
 from research.parallel.layer_stacks.find import Repeated, in_words
+from research.parallel.layer_stacks.stored_layout import StoredLayers, StoredLayout
 from research.parallel.library.checking.comparison import Pair, tolerance_of
 from research.parallel.library.choice.choosing import Problem
 from research.parallel.library.losses.frozen_layers import frozen_layers
-from research.parallel.library.losses.sharded_loss import (
-    Outcome,
-    ShardedLoss,
-)
+from research.parallel.library.losses.sharded_loss import ShardedLoss
 from research.parallel.library.losses.single_examples import (
     on_devices_when_mapped,
     split_when_mapped,
@@ -202,11 +200,29 @@ class Sharded:
             columns = [[number] for number in range(len(weights.leaves))]
             staged = Repeated(name="", length=1, columns=columns, is_stacked=True)
         shards = nesting.stacked(self._trees.shards)
+        layout = StoredLayout(
+            layers=StoredLayers(nesting.stack, 0 if repeated is None else repeated.length),
+            zero=settings.zero,
+            parameters=nesting.stacked(self._trees.stored),
+            shards=shards,
+            sent=shards,
+            frozen={},  # each call has its own
+        )
+        engine = Engine(
+            layout,
+            settings.rewrites,
+            settings.remat,
+            self.notes,
+            microbatches=settings.microbatches,
+            mixing=self._mixing(),
+            layers=layers,
+            stages=self._compilation.pipeline,
+        )
         return ShardedLoss(
             loss=self._loss,
             stored=self._trees.stored,
             nesting=nesting,
-            layers=layers,
+            engine=engine,
             frozen_layers=partial(
                 frozen_layers,
                 staged,
@@ -214,18 +230,6 @@ class Sharded:
                 fixed_paths=self._loss.fixed_paths,
                 sharding_of=self._trees.in_a_step,
             ),
-            division=Division(
-                microbatches=settings.microbatches,
-                zero=settings.zero,
-                stored=nesting.stacked(self._trees.stored),
-                sent=shards,
-                shards=shards,
-            ),
-            stages=self._compilation.pipeline,
-            rewrites=settings.rewrites,
-            remat=settings.remat,
-            notes=self.notes,
-            mixing=self._mixing(),
             usual_rows=self._usual_rows,
             on_whole_batch=self._note_whole_batch,
         )
@@ -260,9 +264,9 @@ class Sharded:
             lines["batch"] += f", in {self._last.microbatches} microbatches"
         if self.mesh.shape["context"] > 1:
             lines["sequences"] = "split over context"
-        if layers := self._passes.layers:
+        if layers := self._passes.engine.layers:
             lines["blocks"] = f"{layers.count} of {in_words(layers.name)}"
-            if (stages := self._passes.stages) and not self._is_undivided:
+            if (stages := self._passes.engine.stages) and not self._is_undivided:
                 lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
             if self._last.remat is not None:
                 lines["blocks"] += f", with remat {self._last.remat}"
@@ -279,7 +283,7 @@ class Sharded:
         The list is empty without a pipeline, or if the stages have equal blocks.
         `research.plots.pieces` draws it.
         """
-        stages = self._passes.stages
+        stages = self._passes.engine.stages
         if stages is None or not stages.has_pieces or self._blocks.work is None:
             return []
         return self._blocks.work.pieces(stages.schedule)
@@ -296,7 +300,7 @@ class Sharded:
             )
 
     def _estimates(self) -> dict[str, Estimate]:
-        if self._is_undivided and self._passes.stages:
+        if self._is_undivided and self._passes.engine.stages:
             return {}  # they are about a pipeline that does not run
         return self._blocks.estimates(self._compilation.pipeline, self._last.remat)
 
@@ -400,7 +404,7 @@ class Sharded:
                 return self._of_single_example(arguments, backward)
             replicas = 1 if "replica" in mesh.manual_axes else mesh.shape["replica"]
             passes = self._passes_here()
-            settings = replace(self._settings, microbatches=passes.division.microbatches)
+            settings = replace(self._settings, microbatches=passes.engine.microbatches)
             if cause := settings.cause_of_uneven_parts(arguments.rows, replicas):
                 report_slow_batch(cause)
             if [w.shape for w in weights] != [w.shape for w in self._trees.stored]:
@@ -416,8 +420,10 @@ class Sharded:
             outcome = outcome._replace(result=(leaving_loss(loss), aux))
             if not backward:
                 return outcome
-            self._last = Attempt(passes.remat, passes.division.microbatches)
-            if self._passes.stages and self._passes.layers:  # they may not share the loss
+            self._last = Attempt(passes.engine.remat, passes.engine.microbatches)
+            if (
+                self._passes.engine.stages and self._passes.engine.layers
+            ):  # they may not share the loss
                 self._warn_of_estimates()
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
 
@@ -640,7 +646,7 @@ def _stages(blocks: FoundBlocks, settings: Settings) -> Stages | None:
         settings.pipeline,
         settings.mesh,
         settings.microbatches,
-        None if layers is None else layers.length,
+        StoredLayers(count=0 if layers is None else layers.length),
         has_full_remat=settings.remat == "full",
         prefers_pieces=blocks.layers is None,
     )

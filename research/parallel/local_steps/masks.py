@@ -32,7 +32,7 @@ from research.parallel.jaxprs.primitives import BY_POSITION
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.running import Arrays, Function, around, bind, programs_in
 from research.parallel.local_steps.sizes import Size, Sizes, positions_in
-from research.parallel.microbatches.mixing import row_axes
+from research.parallel.microbatches.rows import row_axes
 
 
 class _Call(NamedTuple):

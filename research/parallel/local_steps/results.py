@@ -32,7 +32,7 @@ from research.parallel.jaxprs.rewriting import is_float, place_of, shape_of
 from research.parallel.library.losses.trees import names_of
 from research.parallel.local_steps.dataflow import Dataflow, as_sources
 from research.parallel.local_steps.statistics import EXTREMES, Kind, Statistic, Statistics
-from research.parallel.microbatches.mixing import row_axes
+from research.parallel.microbatches.rows import row_axes
 from research.parallel.spmd.layout import path_text
 
 MEAN = Statistic(Kind.SUM, power=0)

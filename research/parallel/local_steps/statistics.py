@@ -25,7 +25,7 @@ from research.parallel.jaxprs.primitives import ELEMENTWISE, RESHAPES
 from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.local_steps.dataflow import LOSS
 from research.parallel.local_steps.terms import CASTS
-from research.parallel.microbatches.mixing import row_axes
+from research.parallel.microbatches.rows import row_axes
 
 
 class Kind(Enum):

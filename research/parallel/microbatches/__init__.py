@@ -8,5 +8,6 @@ These files follow each other:
     own_draws.py   gives those equations the random numbers of their examples
     planning.py    chooses among these ways
 
-`row_sums.py` serves the objectives of runs, which return sums already.
+`row_sums.py` serves the objectives of runs, which return sums already. `rows.py` tells whether a
+model keeps its examples apart.
 """

@@ -15,7 +15,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Primitive, Var, jaxprs_in_
 
 from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
-from research.parallel.microbatches.mixing import row_axes
+from research.parallel.microbatches.rows import row_axes
 
 
 class Growth(NamedTuple):

@@ -17,6 +17,8 @@ from research.base.spelling import setting
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.surroundings import OUTERMOST
+from research.parallel.layer_stacks.rows import order_for
+from research.parallel.layer_stacks.stored_layout import StoredLayers
 from research.parallel.pipelines import executor
 from research.parallel.pipelines.parts import Layered, joined, on_stage
 from research.parallel.pipelines.pipeline import (
@@ -34,44 +36,40 @@ SMALL_ENDS = 0.1
 
 
 class Stages:
-    """Forward and backward passes through `count` layers, or for None through unequal pieces."""
+    """Forward and backward passes through stored layers, or without any through unequal pieces."""
 
     def __init__(
         self,
         config: PipelineConfig,
         mesh: Mesh,
         microbatches: int,
-        count: int | None,
+        layers: StoredLayers,
         has_full_remat: bool,
-        is_arranged: bool = False,
-        stores_rounds: bool = False,
         prefers_pieces: bool = False,
     ):
-        """`is_arranged` says that the stacks have the `order_for` the schedule's chunks.
-        `stores_rounds` says that they are [rounds, layers per round, ...] wherever that divides.
-        If it `prefers_pieces`, the layers serve only where the stages may not differ.
+        """If it `prefers_pieces`, the `layers` serve only where the stages may not differ.
 
         Raises UserError if the number of stages does not fit `microbatches`.
         """
         stages = mesh.shape["stage"]
         self.config = config
-        self.has_pieces = count is None or prefers_pieces
+        self.has_pieces = not layers.count or prefers_pieces
         if self.has_pieces:
             config = _skipping_idle_passes(config)
         config = config.on(mesh.devices.flat[0].platform)
         schedule = config.build(stages, microbatches, has_full_remat)
-        stored = schedule.chunks if is_arranged else None
+        stored = schedule.chunks if layers.order else None
         self.schedule = replace(schedule, stored=stored)
         """The schedule of training. `accepts` may replace it."""
         self.shares_loss = not self.has_pieces
         """Whether all stages have computed a part of the loss, in the last trace of training."""
-        self.padding = -(count or 0) % (stages * self.schedule.rounds)
+        self.padding = -layers.count % (stages * self.schedule.rounds)
         """Number of further layers, which do nothing, with which all chunks have the same size."""
-        self.gathers_layers = self.padding > 0 and not is_arranged
+        self.gathers_layers = self.padding > 0 and not layers.order
         """Whether each step collects the layers from all stages, and adds the padding."""
         self._forward_schedule = replace(config.forward(stages, microbatches), stored=stored)
-        self._count = count
-        self._is_in_rounds = stores_rounds and schedule.rounds > 1 and not self.gathers_layers
+        self._count = layers.count
+        self._is_in_rounds = layers.rounds > 1
 
     def run(
         self,
@@ -116,7 +114,7 @@ class Stages:
 
     def _warn_of_repeated_pieces(self, cause_and_fix: str) -> None:
         effect = f"each stage computes every piece, {self.schedule.stages} times its share"
-        if self._count is not None:
+        if self._count:
             effect = f"the stages divide only {self._count} equal blocks, and not all pieces"
         warn_of_cost(f"{effect}, because {cause_and_fix}")
 
@@ -180,6 +178,19 @@ class Stages:
         if not self.gathers_layers and self.schedule.rounds == 1:
             return rounds[0]
         return _as_stored(rounds, stored).reshape(-1, *rounds.shape[2:])[: self._count]
+
+
+def kept_on_stages(
+    layers: StoredLayers, config: PipelineConfig, stages: int, microbatches: int, any_order: bool
+) -> StoredLayers:
+    """Returns the form in which each stage stores the `layers` that it computes. That may need
+    another order than the model's, which all readers of the state must accept as `any_order`."""
+    if stages == 1 or not layers.count:
+        return layers
+    rounds = config.rounds_of(stages, microbatches)
+    order = order_for(config.chunks(stages, microbatches), layers.count) if any_order else ()
+    divides = bool(order) or layers.count % (stages * rounds) == 0
+    return replace(layers, rounds=rounds if divides else 1, order=order, stay_on_stages=True)
 
 
 def _skipping_idle_passes(config: PipelineConfig) -> PipelineConfig:

@@ -279,7 +279,7 @@ PASSES: tuple[Pass, ...] = (
     Pass(
         "owners of matrices",
         Stage.STEP,
-        [Need("a step, since a run's optimizers choose their own", lambda s: s.shards)],
+        [Need("Reigen's own `jit`", lambda s: s.shards)],
         finish=lambda s, program: with_owners(s.shards, program),
     ),
     OFFLOADING,

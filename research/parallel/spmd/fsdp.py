@@ -92,6 +92,11 @@ def without_fsdp(arrays: Tree) -> Tree:
     return jax.tree.map_with_path(gathered, arrays)
 
 
+def shardings_of(tree: Tree) -> Tree:
+    """Returns the sharding of each array."""
+    return jax.tree.map(lambda leaf: leaf.sharding, tree)
+
+
 def placed_like(arrays: Tree, abstract: Tree) -> Tree:
     """Returns `arrays` with the shardings of the `abstract` ones."""
     return jax.tree.map(

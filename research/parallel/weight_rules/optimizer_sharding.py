@@ -35,6 +35,9 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import NO_LISTS, Path, StackedLists, ends_of, keys_of
 from research.parallel.spmd.layout import abstract, axes_of_dimension, sharding_of_array
 
+AT_OWNERS = "at_owners"
+"""The field of a state that lies at the owners, and the scope of the work that is done there."""
+
 
 class Move(NamedTuple):
     """One step of a parameter on its way to the owners of its matrices."""
@@ -82,6 +85,20 @@ def moves_to_owners(
     for axis in sorted(sources, key=list(mesh).index):
         move(axis, sources[axis], None)
     return moves
+
+
+def to_owners(array: jax.Array, moves: Sequence[Move]) -> jax.Array:
+    """Returns `array` after its `moves`."""
+    for move in moves:
+        array = jax.lax.with_sharding_constraint(array, move.before)
+        array = jax.lax.with_sharding_constraint(array, move.after)
+    return array
+
+
+def from_owners(array: jax.Array, moves: Sequence[Move]) -> jax.Array:
+    """Inverts `to_owners`."""
+    back = [move._replace(before=move.after, after=move.before) for move in reversed(moves)]
+    return to_owners(array, back)
 
 
 def _spec(split: list[list[str]]) -> PartitionSpec:
@@ -173,19 +190,13 @@ def gather_matrices(path: Path, array: jax.Array, matrix: Sequence[int]) -> jax.
     `matrix` are the dimensions that have to be whole. Outside of `parameter_layout`, the array is
     unchanged, and XLA decides about communication.
     """
-    for move in _moves(path, array, matrix, is_return=False):
-        array = jax.lax.with_sharding_constraint(array, move.before)
-        array = jax.lax.with_sharding_constraint(array, move.after)
-    return array
+    return to_owners(array, _moves(path, array, matrix, is_return=False))
 
 
 def scatter_matrices(path: Path, array: jax.Array, matrix: Sequence[int]) -> jax.Array:
     """Returns the result of the owners, split like the parameter at `path`: the inverse of
     `gather_matrices`."""
-    for move in reversed(_moves(path, array, matrix, is_return=True)):
-        array = jax.lax.with_sharding_constraint(array, move.after)
-        array = jax.lax.with_sharding_constraint(array, move.before)
-    return array
+    return from_owners(array, _moves(path, array, matrix, is_return=True))
 
 
 def _moves(path: Path, array: jax.Array, matrix: Sequence[int], is_return: bool) -> list[Move]:
@@ -241,7 +252,7 @@ def state_shardings(state: Tree, parameters: Tree, otherwise: NamedSharding) -> 
         parameter = next((by_path[end] for end in ends_of(path) if end in by_path), None)
         if parameter is None:
             return otherwise
-        if any(getattr(key, "name", None) == "at_owners" for key in path):
+        if any(getattr(key, "name", None) == AT_OWNERS for key in path):
             spec = spec_at_owners(leaf.shape, parameter)
         else:
             spec = _spec_of_remaining(leaf.shape, parameter)

@@ -33,7 +33,6 @@ from research.hosts.group.log import (
 )
 from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.hosts.group.stopping import BY_CALLBACK, PhaseStopped, StopRequest, stop_point
-from research.learner.objectives import switches_fields
 from research.losses.objective import Context, at_step, described, explaining
 from research.models.optional_methods import context_limits
 from research.models.sampling.generation import Generator, keys_of_texts
@@ -45,6 +44,7 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.parallel.spmd.mesh import platform
 from research.privacy.secret_file import write_secret
+from research.recipe.objectives import switches_fields
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.hooks import add_metric, attach_folder_features, take_snapshots
 from research.run_folder.lifecycle import arrays_with_nan
@@ -94,7 +94,7 @@ class ActiveRun(Loop):
         self.setup, self.unit = setup, setup.data.unit
         if not self.training.has_examples:  # a round at sites has ended when its step returns
             self.in_flight = 0
-        self.order = self.training.engine.single.order
+        self.order = self.training.engine.single.layout.layers.order
         self.orders = self.training.engine.single.orders
         self.consumed: Consumed  # known when the state is restored
         self.unlogged: Record | None = None  # of the restored step, if it lacks its evaluation
@@ -400,7 +400,7 @@ def results_of(
 ) -> dict[str, float | Medium]:
     """Calls `function` with the trained module. Its random numbers are the same each time."""
     engine, who = setup.training.engine, f"on_evaluation {described(function)}"
-    modules, infers = engine.modules(state), switches_fields(engine.single.loss, train=False)
+    modules, infers = engine.modules(state), switches_fields(engine.single.built.loss, train=False)
 
     def call(held: Any, step: jax.Array, key: jax.Array) -> Any:
         modules = list(held) if engine.is_ensemble else [held]
@@ -550,8 +550,8 @@ def _measure_steps(run: ActiveRun) -> None:
 
 
 def _sample_text(run: ActiveRun) -> None:
-    learner = run.training.engine.single
-    if learner.has_own_objective and not learner.structure.is_model:
+    single = run.training.engine.single
+    if single.built.has_own_objective and not single.built.structure.is_model:
         return  # only the user knows how to call this module
     tokenizer, tokens = run.setup.data.tokenizer, run.config.sample_tokens
     if run.is_finished and run.step and tokens and tokenizer is not None:
@@ -559,8 +559,8 @@ def _sample_text(run: ActiveRun) -> None:
         keys = keys_of_texts(jax.random.key(run.config.seed), 1)
         engine = run.training.engine
         generator = Generator(engine.model, engine.single.jit)
-        shortest, _ = context_limits(run.setup.experiment.model, engine.single.specification)
-        limits = shortest, engine.single.specification.shape[0]
+        shortest, _ = context_limits(run.setup.experiment.model, engine.single.built.specification)
+        limits = shortest, engine.single.built.specification.shape[0]
         try:
             # Nobody has asked for the speed of this one text, so a missing cache gets no warning.
             with run.stop.interrupting(run.step), silenced():

@@ -29,8 +29,8 @@ from research.errors import Diverged, RunError, UserError
 from research.hosts.group.log import errors_as_warnings, inform, warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import PhaseStopped, stop_point
-from research.learner import Batch
 from research.optimizers.optimizer import SKIPPED_IN_STEP
+from research.recipe import Batch
 from research.run_folder.lifecycle import NOT_FINITE, OpenRun
 from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
 from research.run_folder.storage.logs.metrics import Record, kept, remove_records_after
@@ -252,7 +252,7 @@ def end_at_failed_checks(loop: Steps) -> None:
         batch = batches.pop(step)
         excluded = sum(values.get(name, 0) for name in COUNTED)
         has_grown = excluded > max(counts[-1:], default=0)
-        if not (has_grown and engine.single.traits.has_checks):  # the traits take a trace
+        if not (has_grown and engine.single.built.traits.has_checks):  # the traits take a trace
             return
         # A simulation of failures excludes clients in every round, and each search compiles.
         is_searched = len(counts).bit_count() <= 1  # the 1st, 2nd, 3rd, 5th, 9th, ... time
@@ -315,7 +315,7 @@ def name_diverged_layer(loop: Loop, new_state: Callable[[], State]) -> None:
             if is_slow:
                 stepper = f"research.Stepper({str(loop.folder.path)!r})"
                 found["finding"] = f"{stepper} can repeat its steps, and then names the layer"
-                if single.structure.is_model:  # our own models check nothing
+                if single.built.structure.is_model:  # our own models check nothing
                     return
             if step is None:
                 step, state = 0, new_state()

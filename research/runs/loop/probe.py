@@ -37,8 +37,6 @@ from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
 from research.hosts.group.processes import on_process_0, to_host
 from research.hosts.system.device_memory import fetched
-from research.learner import Batch, TrainState
-from research.learner.objectives import totals_of
 from research.losses.loss import divisor
 from research.losses.objective import at_step
 from research.models.model import Extras, Model, inputs_of
@@ -49,6 +47,8 @@ from research.optimizers.groups import first_match, name_of
 from research.parallel.library.whole_steps.model_checks import ON_CHECK
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import axes_of_dimension, bytes_per_device, path_text
+from research.recipe import Batch, TrainState
+from research.recipe.objectives import totals_of
 
 if TYPE_CHECKING:
     import pandas
@@ -139,8 +139,8 @@ class Probe:
     several processes, all must call them."""
 
     def __init__(self, engine: Engine):
-        self.engine, self.learner = engine, engine.single
-        whole, placed = engine.replicated, self.learner.shardings._replace(optimizer=())
+        self.engine, self.single = engine, engine.single
+        whole, placed = engine.replicated, self.single.shardings._replace(optimizer=())
 
         def copy(state: Any) -> TrainState:
             return jax.tree.map(jnp.copy, TrainState(state.step, *engine.one_model(state), ()))
@@ -159,8 +159,8 @@ class Probe:
     @cached_property
     def _layers_of_parameters(self) -> dict[Any, list[str]]:
         """The layer of each parameter by its path, or its layers if it is stacked."""
-        stacks, result = find_blocks(self.learner.shapes), {}
-        for path, _ in jax.tree.leaves_with_path(self.learner.own_shapes):
+        stacks, result = find_blocks(self.single.built.shapes), {}
+        for path, _ in jax.tree.leaves_with_path(self.single.built.own_shapes):
             parts = tuple(key.key for key in path)
             names = [parts[:-1] or parts]
             for start, blocks in stacks.items():
@@ -178,13 +178,13 @@ class Probe:
     def _squares(self, tree: Tree) -> jax.Array:
         """Returns the squared norm of each layer, [layers]."""
         total = jnp.zeros(len(self.layers), jnp.float32)
-        stored = self.learner.stored_weights()
+        stored = self.single.stored_weights()
 
         def summed(path: Any, leaf: jax.Array) -> jax.Array:  # so layers stay on their stages
             axes = tuple(range(stored[path_text(path)].layers, leaf.ndim))
             return jnp.sum(jnp.square(jnp.abs(leaf).astype(jnp.float32)), axes, keepdims=True)
 
-        sums = self.learner.in_order(jax.tree.map_with_path(summed, tree), spreads=False)
+        sums = self.single.layout.layers.listed(jax.tree.map_with_path(summed, tree))
         for path, leaf in jax.tree.leaves_with_path(sums):
             names = self._layers_of_parameters[path]
             squares = jnp.sum(leaf, tuple(range(len(names) > 1, leaf.ndim)))
@@ -195,26 +195,26 @@ class Probe:
         """Returns the gradient of the mean loss over a step's `batch` for a result of `model`, and
         the number of its examples."""
         if self._gradient_program is None:
-            results = self.learner.shardings.parameters, self.engine.replicated
+            results = self.single.shardings.parameters, self.engine.replicated
             lowered = self.engine.single.jit(self._gradient, out_shardings=results).lower(
                 model, batch
             )
-            deterministic = self.learner.compiler.deterministic
+            deterministic = self.single.compilation.deterministic
             self._gradient_program = compile_on_all_processes(lowered, deterministic)
         return self._gradient_program(model, batch)
 
     def _gradient(self, model: TrainState, batch: Batch) -> tuple[Tree, jax.Array]:
         parameters, buffers = model.parameters, model.buffers
-        batches, key = self.engine.plain_batches(batch), self.learner.key(model.step)
+        batches, key = self.engine.plain_batches(batch), self.single.key(model.step)
         count, rows = jax.tree.leaves(batches)[0].shape[:2]
         examples = jnp.sum(~batches["padding"]) if "padding" in batches else jnp.int32(count * rows)
         if count == 1:
             only = jax.tree.map(lambda leaf: leaf[0], batches)
-            return self.learner.gradients(parameters, buffers, only, key)[0], examples
+            return self.single.gradients(parameters, buffers, only, key)[0], examples
 
         def add(total: Any, part: tuple[Batch, jax.Array]) -> tuple[Any, None]:
             own_key = jax.random.fold_in(key, part[1])
-            gradient, sums, _ = self.learner.gradients(parameters, buffers, part[0], own_key)
+            gradient, sums, _ = self.single.gradients(parameters, buffers, part[0], own_key)
             targets = jnp.asarray(sums.totals.targets, jnp.float32)
             terms = jax.tree.map(lambda g: targets * g, gradient), targets
             return jax.tree.map(jnp.add, total, terms), None
@@ -227,8 +227,8 @@ class Probe:
 
     def shardings(self) -> "pandas.DataFrame":
         """Returns a row for each parameter of one model: how the mesh splits it."""
-        trained, sizes = by_name(self.learner.abstract_state.parameters), self.learner.mesh.shape
-        leaves = trained | by_name(self.learner.frozen.abstract)
+        trained, sizes = by_name(self.single.abstract_state.parameters), self.single.mesh.shape
+        leaves = trained | by_name(self.single.built.frozen.abstract)
 
         def row(name: str, leaf: Any) -> dict[str, Any]:
             entries = [*leaf.sharding.spec, *[None] * leaf.ndim][: leaf.ndim]
@@ -283,8 +283,8 @@ class Probe:
         batch = to_host(jax.tree.map(_array, batch, is_leaf=lambda node: isinstance(node, list)))
 
         def call(module: Any, batch: Batch) -> None:
-            if self.learner.has_own_objective and is_batch:
-                totals_of(self.learner.loss, module, batch)
+            if self.single.built.has_own_objective and is_batch:
+                totals_of(self.single.built.loss, module, batch)
             else:
                 forward(module, inputs_of(module, batch))
 
@@ -318,15 +318,15 @@ class Probe:
     ) -> list[list[tuple[str, Any]]]:
         """Returns what `watcher` sees in `call(module, batch)`, for each of `batches(devices)`.
         A sharded model stays on its devices if it can, and then only process 0 sees anything."""
-        learner = self.learner
-        placed = learner.shardings.parameters, learner.shardings.buffers
+        single = self.single
+        placed = single.shardings.parameters, single.shardings.buffers
         if self.engine.copies or not isinstance(state, TrainState):  # this makes a copy
-            model = learner.jit(model, out_shardings=placed)
-        arrays = jax.tree.map(fetched, (learner.frozen.values, *model(state), state.step))
+            model = single.jit(model, out_shardings=placed)
+        arrays = jax.tree.map(fetched, (single.built.frozen.values, *model(state), state.step))
 
         def watched(weights: Tree, parameters: Tree, buffers: Tree, step: Any, batch: Any) -> None:
-            with learner.frozen.replaced(weights):
-                module = nnx.clone(learner.module(parameters, buffers))
+            with single.built.frozen.replaced(weights):
+                module = nnx.clone(single.module(parameters, buffers))
                 with watcher.watching(module), at_step(step):
                     call(module, batch)
 
@@ -341,10 +341,10 @@ class Probe:
         if not all(leaf.is_fully_replicated for leaf in jax.tree.leaves(arrays)):
             with suppress(ValueError, NotImplementedError, UserError):  # such as layers in a `vmap`
                 if may_shard:
-                    return [*seen(learner.mesh, arrays)]
+                    return [*seen(single.mesh, arrays)]
             warn_of_cost("one device gathers the whole model to record the outputs of its layers")
-        device = np.array(learner.mesh.local_devices[:1]).reshape([1] * learner.mesh.devices.ndim)
-        alone = jax.sharding.Mesh(device, learner.mesh.axis_names, learner.mesh.axis_types)
+        device = np.array(single.mesh.local_devices[:1]).reshape([1] * single.mesh.devices.ndim)
+        alone = jax.sharding.Mesh(device, single.mesh.axis_names, single.mesh.axis_types)
         return [*seen(alone, to_host(arrays))]
 
     # Numbers that are not finite ------------------------------------------------------------------
@@ -396,14 +396,14 @@ class Probe:
     ) -> tuple[list[tuple[str, tuple[Any, Any]]], str | None]:
         """Returns each call of a layer in a step, and whether its input and output are finite.
         Also returns the `failed_check`."""
-        learner, engine = self.learner, self.engine
+        single, engine = self.single, self.engine
         batches = to_host(engine.single.jit(batches_of)(batch))
         count, rows = jax.tree.leaves(batches)[0].shape[:2]
         step = int(state.step)
 
         def pieces(devices: int) -> Iterator[Batch]:
-            parts = learner.mesh.size // devices * learner.microbatches  # rows as in training
-            size = rows // math.gcd(rows, parts if learner.separates_examples else 1)
+            parts = single.mesh.size // devices * single.plan.microbatches  # rows as in training
+            size = rows // math.gcd(rows, parts if single.built.separates_examples() else 1)
             for number, start in np.ndindex(count, rows // size):
                 chosen = np.arange(start * size, (start + 1) * size)
                 piece = jax.tree.map(lambda leaf, at=(number, chosen): leaf[at], batches)
@@ -415,9 +415,11 @@ class Probe:
             _in_order(lambda holds: None if holds else complaints.append(complaint), holds)
 
         def call(module: Any, batch: Batch) -> None:
-            keys = jax.vmap(partial(jax.random.fold_in, learner.key(jnp.int32(step))))
+            keys = jax.vmap(partial(jax.random.fold_in, single.key(jnp.int32(step))))
             with ON_CHECK(on_check):
-                totals_of(learner.loss, module, batch | {"keys": keys(batch["keys"])}, train=True)
+                totals_of(
+                    single.built.loss, module, batch | {"keys": keys(batch["keys"])}, train=True
+                )
 
         def first_bad_call(seen: list[Any]) -> float:
             return next((n for n, (_, flags) in enumerate(seen) if not flags[1]), math.inf)

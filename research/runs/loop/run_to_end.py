@@ -124,7 +124,7 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
         print_summary(compiled=f"in {training.compiling_seconds:.1f} s")
-        if training.engine.single.compiler.skips_padding:
+        if training.engine.single.skips_padding:
             print_summary(padding=f"a step skips about {training.saving.share:.0%} of its tokens")
 
 
@@ -138,7 +138,7 @@ def _start(run: ActiveRun) -> Iterator[bool]:
 def _print_introduction(run_setup: RunSetup) -> None:
     mesh, engine = run_setup.mesh, run_setup.training.engine
     # those of a single one of several models
-    trained = engine.single.own_shapes
+    trained = engine.single.built.own_shapes
     model = engine.single.jit(engine.parameters).eval_shape(engine.abstract_state)
     devices = f"{mesh.size} {mesh.devices.flat[0].device_kind} device{'s' if mesh.size > 1 else ''}"
     if mesh.size < jax.device_count():

@@ -17,11 +17,11 @@ from research.base import Tree
 from research.base.user_code.source import own_parts
 from research.errors import UserError
 from research.experiment import MeshConfig
-from research.learner import Batch, Learner, TrainState
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.mesh import AXES
 from research.privacy.accounting import CROSSED_DEVICES, UNPROVEN_GHOST
+from research.recipe import Batch, RunStep, TrainState
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.runs.preparation.privacy_releases import EXAMINED, RELEASES
 from research.runs.preparation.setup import RunSetup
@@ -47,11 +47,11 @@ def faults_of_earlier_steps(setup: RunSetup, folder: RunFolder) -> Iterator[str]
 def _had_ghost_clipping(setup: RunSetup) -> bool:
     """Returns whether a user's model is one that these versions gave ghost clipping: a subclass of
     `Model` whose parameters all belong to linear layers and convolutions."""
-    learner = setup.training.engine.single
-    if not learner.structure.is_model or not any(own_parts((setup.experiment.model,))):
+    single = setup.training.engine.single
+    if not single.built.structure.is_model or not any(own_parts((setup.experiment.model,))):
         return False
-    state = learner.abstract_state
-    nodes = nnx.iter_graph(learner.structure.merge(state.parameters, state.buffers))
+    state = single.abstract_state
+    nodes = nnx.iter_graph(single.built.structure.merge(state.parameters, state.buffers))
     layers = {path for path, node in nodes if type(node) in (nnx.Linear, nnx.Conv)}
     paths = (path for path, _ in jax.tree.leaves_with_path(state.parameters))
     return all(tuple(key.key for key in path[:-1]) in layers for path in paths)
@@ -85,27 +85,25 @@ def _axes_between_units(config: dict[str, Any], devices: int) -> list[str]:
     return [axis for axis in manual if (remaining if sizes[axis] == -1 else sizes[axis]) > 1]
 
 
-def _reaches(learner: Learner, axes: set[str]) -> bool:
+def _reaches(single: RunStep, axes: set[str]) -> bool:
     """Returns whether the gradient of an example has a collective over `axes`, if nothing keeps it
     from these manual axes."""
 
     def gradient(model: TrainState, example: Batch) -> Tree:
         example = example | {"keys": jax.random.split(jax.random.key(0), 1)}
-        return jax.grad(learner.objective, has_aux=True)(model.parameters, model.buffers, example)[
-            0
-        ]
+        return jax.grad(single.objective, has_aux=True)(model.parameters, model.buffers, example)[0]
 
     def traced(weights: Tree, model: TrainState, example: Batch) -> Tree:
         mapped = jax.shard_map(
             gradient, in_specs=P(), out_specs=P(), axis_names=axes, check_vma=False
         )
-        with learner.frozen.replaced(weights):
+        with single.built.frozen.replaced(weights):
             return mapped(model, example)
 
-    example = learner.specification.batch(1)
+    example = single.built.specification.batch(1)
     # What is refused inside these axes, such as a `shard_map` over them, has taken no step there.
-    with jax.set_mesh(learner.mesh), suppress(UserError):
-        program = make_jaxpr(traced)(learner.frozen.abstract, learner.abstract_model, example)
+    with jax.set_mesh(single.mesh), suppress(UserError):
+        program = make_jaxpr(traced)(single.built.frozen.abstract, single.abstract_model, example)
         named = [
             [each.params.get("axes"), each.params.get("axis_name")]
             for each in equations_of(program)

@@ -15,9 +15,6 @@ from research.base.configuration import is_shipped
 from research.base.user_code.closures import Array
 from research.base.user_code.source import own_parts
 from research.experiment import Experiment
-from research.learner import Batch, Learner
-from research.learner.objectives import totals_of
-from research.learner.state import without_shardings
 from research.losses import Loss
 from research.losses.objective import ROWS, at_step
 from research.models.wrapping.building import ONE_DEVICE, traced_module
@@ -33,6 +30,9 @@ from research.privacy.brought_arrays import (
 )
 from research.privacy.origins import Origin
 from research.pytorch.hub.configs import ConvertedImageConfig, ConvertedTextConfig
+from research.recipe import Batch, RunStep
+from research.recipe.objectives import totals_of
+from research.recipe.state import without_shardings
 from research.runs.origins.settings import TRACED_CODE, TRANSFORMS, given_arrays
 from research.runs.preparation.setup import RunSetup
 
@@ -57,25 +57,25 @@ def origins_of_code(setup: RunSetup) -> list[Origin]:
 
 def _programs(setup: RunSetup, has_given_arrays: bool) -> Iterator[Program]:
     """Yields each program in which the user's code runs."""
-    experiment, learner = setup.experiment, setup.training.engine.single
+    experiment, single = setup.experiment, setup.training.engine.single
     # Given arrays may be huge, and share their declaration with all else in the initialization.
     if not _is_built_in(experiment.model) and not has_given_arrays:
         yield Program("the initialization", partial(_initialization, setup))
     if any(own_parts([experiment.model, experiment.loss, experiment.objective])):
         training = cache(partial(_loss, setup, train=True))
         yield Program("the model or its loss", lambda: training().program)
-        yield Program("the model or its loss", lambda: _gradient(training(), learner))
+        yield Program("the model or its loss", lambda: _gradient(training(), single))
         # An export serializes the model in evaluation mode.
         yield Program("the model or its loss", lambda: _loss(setup, train=False).program)
-    if learner.after_step.function is not None:
-        yield Program("`after_step`", partial(_after_step, learner))
+    if single.after_step.function is not None:
+        yield Program("`after_step`", partial(_after_step, single))
     if _is_own(experiment.optimizer):
-        yield Program("the optimizer", partial(_update, learner.optimizer, learner))
+        yield Program("the optimizer", partial(_update, single.optimizer, single))
     for field in fields(experiment.algorithm):
         outer = getattr(experiment.algorithm, field.name)
         if isinstance(outer, Optimizer) and _is_own(outer):
-            optimizer = learner.fitted(outer.build(experiment.run.steps), is_outer=True)
-            yield Program("the algorithm", partial(_update, optimizer, learner))
+            optimizer = single.fitted(outer.build(experiment.run.steps), is_outer=True)
+            yield Program("the algorithm", partial(_update, optimizer, single))
 
 
 def _is_built_in(model: object) -> bool:
@@ -100,18 +100,18 @@ def _initialization(setup: RunSetup) -> Jaxpr:
 
 def _loss(setup: RunSetup, train: bool) -> Trace:
     """Returns a trace of the model with its loss, whose first output is the differentiated sum."""
-    learner = setup.training.engine.single
+    single = setup.training.engine.single
 
     def totals(module: nnx.Module, batch: Batch) -> Tree:
-        sums, extras = totals_of(learner.loss, module, batch, train)
+        sums, extras = totals_of(single.built.loss, module, batch, train)
         return sums.loss + sum(extras.penalties.values()), sums
 
-    compares_examples = isinstance(learner.loss, Loss) and learner.loss.compares_examples
+    compares_examples = isinstance(single.built.loss, Loss) and single.built.loss.compares_examples
     rows = setup.experiment.data.batch if compares_examples else ROWS
-    return learner.analysis.traced(totals, rows)
+    return single.built.traced(totals, rows)
 
 
-def _gradient(trace: Trace, learner: Learner) -> Jaxpr:
+def _gradient(trace: Trace, single: RunStep) -> Jaxpr:
     """Returns the gradient of a traced loss. Only it shows the rules of custom derivatives."""
 
     def loss(parameters: Tree, others: Tree) -> jax.Array:
@@ -120,33 +120,33 @@ def _gradient(trace: Trace, learner: Learner) -> Jaxpr:
         return total
 
     gradient = jax.grad(loss, allow_int=True)
-    with on_one_device(learner.mesh):
+    with on_one_device(single.mesh):
         program: Jaxpr = make_jaxpr(gradient)(trace.inputs.parameters, trace.inputs)
     return program
 
 
-def _after_step(learner: Learner) -> Jaxpr:
+def _after_step(single: RunStep) -> Jaxpr:
     def changed(frozen: Tree, parameters: Tree, buffers: Tree) -> Tree:
-        with learner.frozen.replaced(frozen), at_step(jnp.int32(0)):
-            return learner.after_step(jax.random.key(0), parameters, buffers)
+        with single.built.frozen.replaced(frozen), at_step(jnp.int32(0)):
+            return single.after_step(jax.random.key(0), parameters, buffers)
 
-    state = learner.abstract_model
-    shapes = without_shardings((learner.frozen.abstract, state.parameters, state.buffers))
-    with on_one_device(learner.mesh):
+    state = single.abstract_model
+    shapes = without_shardings((single.built.frozen.abstract, state.parameters, state.buffers))
+    with on_one_device(single.mesh):
         program: Jaxpr = make_jaxpr(changed)(*shapes)
     return program
 
 
-def _update(optimizer: optax.GradientTransformationExtraArgs, learner: Learner) -> Jaxpr:
+def _update(optimizer: optax.GradientTransformationExtraArgs, single: RunStep) -> Jaxpr:
     def first_update(parameters: Tree, loss: jax.Array) -> Tree:
         return optimizer.update(parameters, optimizer.init(parameters), parameters, value=loss)
 
-    with jax.set_mesh(learner.mesh):
-        program: Jaxpr = make_jaxpr(first_update)(learner.shards, 0.0)
+    with jax.set_mesh(single.mesh):
+        program: Jaxpr = make_jaxpr(first_update)(single.shards, 0.0)
     return program
 
 
-def constants_of_libraries(experiment: Experiment, learner: Learner) -> list[Array]:
+def constants_of_libraries(experiment: Experiment, single: RunStep) -> list[Array]:
     """Returns the arrays that our schedules and a built-in model make from settings."""
     known: list[Array] = []
     schedule = experiment.optimizer.known_learning_rate(experiment.run.steps)
@@ -154,5 +154,5 @@ def constants_of_libraries(experiment: Experiment, learner: Learner) -> list[Arr
         known += constants_of(make_jaxpr(schedule)(0))
     if _is_built_in(experiment.model):
         for train in (True, False):
-            known += constants_of(learner.analysis.traced(partial(outputs_of, train=train)).program)
+            known += constants_of(single.built.traced(partial(outputs_of, train=train)).program)
     return known

@@ -238,7 +238,7 @@ def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, 
         "messages": sorted(messages.values(), key=lambda message: -message["bytes"]),
         "bytes_per_step": [*earlier, *sent],
     }
-    content["parameters"] = training.engine.single.structure.num_parameters
+    content["parameters"] = training.engine.single.built.structure.num_parameters
     with errors_as_warnings("the FLOPs of this run were not counted"):
         flops = _flops_per_unit(training)
         # The steps of a version that counted none have had the same model.
@@ -254,14 +254,14 @@ def _flops_per_unit(training: Training) -> float:
     """Returns the FLOPs of the gradient for a token or an example. They are those of the model as
     it is written, so they are the same on every mesh, and with remat."""
     setup = training.setup
-    learner = training.engine.single
+    single = training.engine.single
     model = setup.model
     while isinstance(model, AdaptedModel | ShardedModel):
         model = model.model
     if flops := formula_flops(Step.of(training.engine, model, setup.batch_size, setup.pipeline)):
         return flops
-    trace = learner.analysis.trace(True)
-    context = learner.specification.shape[0] if training.data.unit == "tokens" else 1
+    trace = single.built.trace(True)
+    context = single.built.specification.shape[0] if training.data.unit == "tokens" else 1
     return trace.work().flops / (len(trace.inputs.batch["keys"]) * context)
 
 
@@ -270,7 +270,7 @@ def _draw_mesh(path: Path, engine: Any, mesh: dict[str, int]) -> None:
     placed = [*placed_parameters(engine.state_on_devices.parameters, mesh, 3)]
     axes = {axis for each in placed for entry in each.split for axis in entry.split("×")}
     is_split = any(size > 1 for axis, size in mesh.items() if axis in axes - {"replica"})
-    stages = engine.single.pipeline
+    stages = engine.single.passes.stages
     if not (is_split or stages):
         return  # without the import of matplotlib
     from research.runs.plots.placement import model_placement

@@ -29,10 +29,10 @@ from research.errors import UserError
 from research.experiment import Experiment, TokensConfig
 from research.hosts.group.log import errors_as_warnings, spinner
 from research.hosts.system.hardware import Hardware
-from research.learner.findings import unreached
 from research.models.specification import Specification
 from research.models.wrapping.compute import shares_settings
 from research.parallel.spmd.compilation import compile_program
+from research.recipe.findings import unreached
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import read_json
 from research.run_folder.timing.profiler import check_profile
@@ -113,7 +113,7 @@ def inspect_on(
     if not is_shipped(type(experiment.model)):
         with jax.set_mesh(mesh):  # nothing may compute here: the devices need not exist
             warnings += (*unreached(step.single),)
-            place = step.single.traits.scores
+            place = step.single.built.traits.scores
             if place and all(note.place != place for note in step.single.notes):
                 warnings += (STORED_SCORES.format(place),)
     if first:
@@ -148,14 +148,14 @@ def _choices(experiment: Experiment, step: Step) -> Choices:
         remat = experiment.compute.remat
         may_recompute = True
         may_narrow = experiment.compute.dtype is None
-        has_own_scan = experiment.compute.scan or not step.single.stack.members
+        has_own_scan = experiment.compute.scan or not step.single.built.stack.members
     # Otherwise, another division of the batch would change the results.
     may_divide = isinstance(experiment.algorithm, Synchronous) and step.single.sees_whole_batch
     return Choices(
         section=section,
         rows=math.gcd(*experiment.batch_sizes.parts.values()) if may_divide else None,
         microbatches=step.microbatches,
-        zero=step.single.zero,
+        zero=step.single.layout.zero,
         remat=remat,
         may_recompute=may_recompute,
         may_narrow=may_narrow,
@@ -244,8 +244,8 @@ def _check_tasks(setup: RunSetup) -> None:
             f"--run.tasks scores language models, but the data {setup.data.name} have no "
             "tokenizer: leave it out, or train on text"
         )
-    learner = setup.training.engine.single
-    if learner.has_own_objective and not learner.structure.is_model:
+    single = setup.training.engine.single
+    if single.built.has_own_objective and not single.built.structure.is_model:
         raise UserError(
             "--run.tasks needs a model that maps tokens to logits, but only your objective can "
             "call this module: score it in --on-evaluation"

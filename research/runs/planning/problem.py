@@ -23,8 +23,6 @@ from research.base.configuration import is_shipped, option_name
 from research.data import Dataset
 from research.errors import UserError, located
 from research.experiment import Experiment, MeshConfig
-from research.learner import Batch
-from research.learner.objectives import totals_of
 from research.models.model import Model
 from research.models.parameters import parameter_shardings
 from research.models.specification import Specification
@@ -42,6 +40,8 @@ from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
 from research.parallel.rewrites.order import PassOptions
 from research.parallel.spmd.mesh import AXES
+from research.recipe import Batch
+from research.recipe.objectives import totals_of
 from research.runs.preparation.derived_settings import computing_model
 from research.runs.preparation.setup import objective_of
 

@@ -23,13 +23,13 @@ def place_of(array: jax.Array | jax.ShapeDtypeStruct) -> Place:
     return _places.get(id(array), (array.shape, array.sharding, None))
 
 
-def with_places(learner: Any, stored: Any) -> Any:
+def with_places(single: Any, stored: Any) -> Any:
     """Returns `stored` parameters or gradients in the layout of the model, and notes their places
     for `placement`. JAX cannot combine arrays on different devices, so all stages have these."""
-    ordered = learner.in_order(stored)
+    ordered = single.layout.listed(stored)
     arrays = {path_text(path): leaf for path, leaf in jax.tree.leaves_with_path(ordered)}
-    weights = learner.stored_weights() if learner.mesh.shape["stage"] > 1 else {}
-    for path, leaf in jax.tree.leaves_with_path(weights and learner.abstract_state.parameters):
+    weights = single.stored_weights() if single.mesh.shape["stage"] > 1 else {}
+    for path, leaf in jax.tree.leaves_with_path(weights and single.abstract_state.parameters):
         parameter, spec = weights[path_text(path)], tuple(leaf.sharding.spec)
         listed, part = parameter.listed, leaf.sharding.shard_shape(leaf.shape)
         inner = leaf.sharding.update(spec=jax.P(*spec[listed:]))

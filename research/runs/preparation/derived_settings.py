@@ -15,8 +15,6 @@ from jax.sharding import Mesh
 from research.base.configuration import is_shipped
 from research.errors import located
 from research.experiment import ComputeConfig, Experiment
-from research.learner.objectives import totals_of
-from research.learner.state import Batch
 from research.losses import Objective
 from research.losses.objective import ROWS
 from research.models.model import Model
@@ -36,6 +34,8 @@ from research.parallel.weight_rules.derived_rules import (
     with_derived_axes,
 )
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
+from research.recipe.objectives import totals_of
+from research.recipe.state import Batch
 
 
 def computing_model(experiment: Experiment) -> Any:

@@ -42,7 +42,7 @@ def new_state(run_setup: RunSetup, with_step: bool = False) -> Any:
     run_setup.read_base()
     if place is not None:
         gc.collect()  # Flax leaves cycles that hold the weights of a parent
-    if engine.single.offload:
+    if engine.single.plan.offload:
         return training.programs.init_in_pieces(weights)
     lowered = training.programs.shared(INIT, weights)
     is_known = training.has_examples and training.account is None  # else the step is prepared later

@@ -29,8 +29,6 @@ from research.base.risks import refuse_unless_accepted
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log
-from research.learner import Learner
-from research.learner.state import as_weights
 from research.models import huggingface
 from research.models.classifiers import ClassifierConfig
 from research.models.further_layers import further_layers
@@ -41,6 +39,8 @@ from research.models.wrapping.lora import ADAPTER_MATRICES
 from research.parallel.layer_stacks.rows import PADDING, LayerOrder
 from research.parallel.layer_stacks.stored_parameters import possible_stacks
 from research.pytorch.hub.configs import ConvertedConfig
+from research.recipe import RunStep
+from research.recipe.state import as_weights
 from research.run_folder.storage.arrays.translation import (
     Shape,
     Translation,
@@ -144,17 +144,19 @@ class Match(NamedTuple):
 class Fit:
     """Which arrays of a model come from given weights, and which ones start new."""
 
-    def __init__(self, experiment: Experiment, learner: Learner, weights: Weights):
+    def __init__(self, experiment: Experiment, single: RunStep, weights: Weights):
         """Raises UserError, with each path and both shapes, if the weights do not fit."""
-        self._learner = learner
+        self._single = single
         self._place = experiment.run.initialize_from
-        self._buffers = shapes_of(learner.abstract_state.buffers)
-        self._frozen = shapes_of(nnx.to_pure_dict(learner.structure.frozen))
-        self._shapes = shapes_of(learner.own_shapes) | self._frozen | self._buffers
+        self._buffers = shapes_of(single.abstract_state.buffers)
+        self._frozen = shapes_of(nnx.to_pure_dict(single.built.structure.frozen))
+        self._shapes = shapes_of(single.built.own_shapes) | self._frozen | self._buffers
 
         self._given, matches = self._match(weights)
         # Most models on the Hub have no head for these classes.
-        head = getattr(learner.shapes, "new_layers", ()) if is_hugging_face(self._place) else ()
+        head = (
+            getattr(single.built.shapes, "new_layers", ()) if is_hugging_face(self._place) else ()
+        )
         self._unexpected = [
             path
             for path in self._shapes
@@ -177,12 +179,12 @@ class Fit:
 
     def _match(self, weights: Weights) -> tuple[Weights, dict[str, Match]]:
         """Returns the `weights` under the model's paths, and the match of each array with one."""
-        parameters = self._learner.stored_weights()
+        parameters = self._single.stored_weights()
         # A checkpoint has the layers as its run has stored them, maybe in stacks.
         paths = [path for parameter in parameters.values() for path in parameter.paths]
         stacks = possible_stacks(paths, weights.shapes)
         stored_paths = match_paths(weights.shapes, [*self._shapes, *stacks])
-        given = _under_names(weights, stored_paths, by_path(self._learner.abstract_state.buffers))
+        given = _under_names(weights, stored_paths, by_path(self._single.abstract_state.buffers))
         layers = stored_layers(given, parameters)
         matches = {
             path: Match(stored_paths[layers[path].array], layers[path].shape)
@@ -223,7 +225,7 @@ class Fit:
         For 3 classes, that is true of `out.kernel` and `out.bias` with the `stored` shapes (64, 10)
         and (10,), if the model has (64, 3) and (3,).
         """
-        outputs = self._learner.specification.outputs
+        outputs = self._single.built.specification.outputs
         is_one_layer = len({_layer_of(path) for path in paths}) == 1
         return is_one_layer and all(self._shapes[p] == (*stored[p][:-1], outputs) for p in paths)
 
@@ -259,8 +261,8 @@ class Fit:
 
     def read(self, abstract: Tree) -> dict[Any, jax.Array]:
         """Returns those arrays of `abstract`, a part of the state, that are loaded, by path."""
-        learner = self._learner
-        translation = Translation(self._given, abstract, learner.stored_weights, {*self.new})
+        single = self._single
+        translation = Translation(self._given, abstract, single.stored_weights, {*self.new})
         # A stack can have loaded and new layers. The new ones keep their random start.
         targets = {move.target for moves in translation.moves.values() for move in moves}
         mixed_stacks = targets.intersection(translation.misfits)
@@ -272,7 +274,7 @@ class Fit:
         """Returns the initial values of the parameters with these `paths`, and creates no other."""
 
         def chosen() -> dict[str, jax.Array]:
-            parameters = by_path(self._learner.start()[0])
+            parameters = by_path(self._single.start()[0])
             return {path: array for path, array in parameters.items() if path in paths}
 
         shardings = {
@@ -282,7 +284,7 @@ class Fit:
         return start
 
 
-def check_initial_layers(experiment: Experiment, learner: Learner, weights: Weights | None) -> None:
+def check_initial_layers(experiment: Experiment, single: RunStep, weights: Weights | None) -> None:
     """Raises UserError if the model of a new run has other layers than its initial `weights`
     (None: those of a ported family)."""
     model = experiment.model
@@ -291,15 +293,15 @@ def check_initial_layers(experiment: Experiment, learner: Learner, weights: Weig
         check_folder(huggingface.find_model(place))
     further: list[str] = []
     if weights is not None:
-        fit = Fit(experiment, learner, weights)
+        fit = Fit(experiment, single, weights)
         fit.check_new_layers()
         further = fit.further
         if isinstance(model, ConvertedConfig) and is_hugging_face(place):
             unused = [name.removeprefix("network.") for name in fit.left_out]
-            model.architecture(learner.specification).check_unused(unused, place)
+            model.architecture(single.built.specification).check_unused(unused, place)
     elif isinstance(model, ClassifierConfig):
         files = ClassifierWeights(huggingface.find_model(place))
-        further = files.further_layers(_report_of_hugging_face(experiment, learner).loaded)
+        further = files.further_layers(_report_of_hugging_face(experiment, single).loaded)
     else:  # `fitting_weights` checks a transformer's layers
         TransformerWeights(huggingface.find_model(place)).check_tied_head()
     if further:
@@ -333,70 +335,68 @@ class Report(NamedTuple):
 
 
 def initial_weights(
-    experiment: Experiment, learner: Learner, weights: Weights | None = None
+    experiment: Experiment, single: RunStep, weights: Weights | None = None
 ) -> Tree:
-    """Returns the given parameters and buffers for `Learner.start` (None: there are none), and
+    """Returns the given parameters and buffers for `RunStep.start` (None: there are none), and
     prints which ones they are. `weights` are those of `--run.initialize-from`, if they are open."""
     if experiment.run.initialize_from is None:
         return None
-    state = learner.as_stored(learner.abstract_model)
+    state = single.as_stored(single.abstract_model)
     if starts_from_port(experiment):
-        _report_of_hugging_face(experiment, learner).print()
+        _report_of_hugging_face(experiment, single).print()
         trained = without_adapters(state.parameters)
-        return _from_hugging_face(experiment, learner, trained) if trained else None
-    fit = Fit(experiment, learner, weights or weights_in_files(experiment))
+        return _from_hugging_face(experiment, single, trained) if trained else None
+    fit = Fit(experiment, single, weights or weights_in_files(experiment))
     Report(fit.loaded, fit.left_out, fit.new).print()
     return as_weights(fit.read(state.parameters) | fit.read(state.buffers)) or None
 
 
-def frozen_weights(
-    experiment: Experiment, learner: Learner, weights: Weights | None = None
-) -> Tree:
+def frozen_weights(experiment: Experiment, single: RunStep, weights: Weights | None = None) -> Tree:
     """Returns the given weights below the adapter of `experiment`."""
     if starts_from_port(experiment):
-        return _from_hugging_face(experiment, learner, learner.frozen.abstract)
-    fit = Fit(experiment, learner, weights or weights_in_files(experiment))
-    return unflatten_mapping(fit.read(learner.frozen.abstract))
+        return _from_hugging_face(experiment, single, single.built.frozen.abstract)
+    fit = Fit(experiment, single, weights or weights_in_files(experiment))
+    return unflatten_mapping(fit.read(single.built.frozen.abstract))
 
 
 # Hugging Face -------------------------------------------------------------------------------------
 
 
-def _from_hugging_face(experiment: Experiment, learner: Learner, abstract: Tree) -> Tree:
+def _from_hugging_face(experiment: Experiment, single: RunStep, abstract: Tree) -> Tree:
     place = experiment.run.initialize_from or ""
     if isinstance(experiment.model, ClassifierConfig):
-        return _classifier_weights(place, experiment.model, learner, abstract)
+        return _classifier_weights(place, experiment.model, single, abstract)
     # With an adapter, the frozen tree has all pretrained weights, unless some of them train too.
     adapter = experiment.adapter
-    is_whole = adapter is None or (abstract is learner.frozen.abstract and not adapter.trained)
-    return pretrained_weights(place, learner, abstract, is_part=not is_whole)
+    is_whole = adapter is None or (abstract is single.built.frozen.abstract and not adapter.trained)
+    return pretrained_weights(place, single, abstract, is_part=not is_whole)
 
 
-def _report_of_hugging_face(experiment: Experiment, learner: Learner) -> Report:
+def _report_of_hugging_face(experiment: Experiment, single: RunStep) -> Report:
     """Returns the report. Only adapters, and the pooler and head of a classifier, can be new."""
     if experiment.run.new_layers:
         raise UserError(
             "--run.new-layers does not apply to a Hugging Face model: leave it out, and replace "
             "the head of a classifier with --model.new-head True"
         )
-    names = [*by_path(learner.frozen.abstract), *by_path(learner.abstract_state.parameters)]
+    names = [*by_path(single.built.frozen.abstract), *by_path(single.abstract_state.parameters)]
     new = [name for name in names if name.endswith(ADAPTER_MATRICES)]
     left_out = []
     if isinstance(model := experiment.model, ClassifierConfig):
         weights = ClassifierWeights(huggingface.find_model(experiment.run.initialize_from or ""))
         new += [n for n in names if n.startswith("pooler.") and n not in new and not weights.has(n)]
-        if weights.classes != learner.specification.outputs or model.new_head:
+        if weights.classes != single.built.specification.outputs or model.new_head:
             new += [name for name in names if name.startswith("head.") and name not in new]
             left_out = [f"the head for {weights.classes} classes"] if weights.classes else []
     return Report([name for name in names if name not in new], left_out, new)
 
 
 def _classifier_weights(
-    place: str, model: ClassifierConfig, learner: Learner, abstract: Tree
+    place: str, model: ClassifierConfig, single: RunStep, abstract: Tree
 ) -> Tree:
     """Returns the parameters of `abstract`. New layers begin the same in every run."""
     weights = ClassifierWeights(huggingface.find_model(place))
-    classes = learner.specification.outputs
+    classes = single.built.specification.outputs
     keeps_head = weights.classes == classes and not model.new_head
 
     def placed(keys: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
@@ -427,16 +427,16 @@ def without_adapters(tree: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def pretrained_weights(
-    place: str, engine: Engine | Learner, abstract: Any, is_part: bool = False
+    place: str, engine: Engine | RunStep, abstract: Any, is_part: bool = False
 ) -> Any:
     """Returns the weights of the pretrained transformer at `place`, a folder or a name on the Hub.
 
     They have the shapes, types and shardings of `abstract`, which has all parameters of the model
     unless it `is_part`. Raises UserError if they have another form.
     """
-    learner: Any = getattr(engine, "single", engine)
-    weights = fitting_weights(place, learner, abstract, is_part)
-    orders = getattr(learner, "orders", {})
+    single: Any = getattr(engine, "single", engine)
+    weights = fitting_weights(place, single, abstract, is_part)
+    orders = getattr(single, "orders", {})
 
     def placed(path: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
         name = tuple(key.key for key in path)
@@ -489,7 +489,7 @@ def _aligned_zeros(shape: list[int], dtype: np.dtype) -> np.ndarray:
     return memory[-memory.ctypes.data % 64 :][:size].view(dtype).reshape(shape)
 
 
-def fitting_weights(place: str, learner: Any, abstract: Any, is_part: bool) -> TransformerWeights:
+def fitting_weights(place: str, single: Any, abstract: Any, is_part: bool) -> TransformerWeights:
     """Returns the weights at `place`. Raises UserError if they differ from the parameters of
     `abstract`, which may only have more tokens."""
     wanted = shapes_of(abstract)
@@ -498,7 +498,7 @@ def fitting_weights(place: str, learner: Any, abstract: Any, is_part: bool) -> T
     tree = unflatten_mapping(
         {name: jax.ShapeDtypeStruct(shape, np.float32) for name, shape in weights.shapes.items()}
     )
-    stored = shapes_of(jax.eval_shape(lambda x: learner.to_pipeline_layout(x), tree))
+    stored = shapes_of(jax.eval_shape(lambda x: single.layout.layers.stored(x), tree))
 
     def is_misfit(path: str) -> bool:
         if path not in stored:  # it stays zero, as a bias does that this family lacks

@@ -11,9 +11,6 @@ import jax
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import on_process_0
-from research.learner.objectives import totals_of
-from research.learner.rewrites import rewritten
-from research.learner.state import Batch, TrainState
 from research.losses.objective import ROWS
 from research.parallel.kernels.choices import KernelChoices
 from research.parallel.spmd.mesh import platform
@@ -26,22 +23,14 @@ FIX = "restore it from a copy, or remove it"
 
 def choose_kernels(setup: RunSetup, resumed: RunFolder | None = None) -> None:
     """Tries the model's kernels, and lets all processes avoid the same ones. All must call it."""
-    learner = setup.training.engine.single
-    rows = max((learner.batch_size or ROWS * learner.mesh.size) // learner.microbatches, 1)
-
-    def forward(state: TrainState, batch: Batch) -> None:
-        def totals() -> object:
-            module = learner.module(state.parameters, state.buffers)
-            return totals_of(learner.loss, module, batch, train=True)
-
-        rewritten(totals, learner.structure, (state.parameters, learner.frozen.values))
+    single = setup.training.engine.single
+    rows = max((single.plan.batch_size or ROWS * single.mesh.size) // single.plan.microbatches, 1)
 
     def trace() -> None:
         with errors_as_warnings("the kernels are not tried before the first step"):
-            batch = learner.specification.batch(rows)
-            learner.jit(forward).eval_shape(learner.abstract_model, batch)
+            single.trace_rewrites(rows)
 
-    with jax.set_mesh(learner.mesh):
+    with jax.set_mesh(single.mesh):
         if platform() == "cpu":
             return
         if resumed is not None:

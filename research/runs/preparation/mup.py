@@ -17,9 +17,6 @@ from research.data.arrays import InMemory
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform_once
-from research.learner import Batch, ModelConfig
-from research.learner.mup import MuP
-from research.learner.objectives import totals_of
 from research.losses import Loss, Objective
 from research.losses.objective import ROWS
 from research.models import TransformerConfig
@@ -43,6 +40,9 @@ from research.optimizers.mup.derivation import (
     parametrization_of,
 )
 from research.optimizers.mup.running import RunningMuP
+from research.recipe import Batch, ModelConfig
+from research.recipe.mup import MuP
+from research.recipe.objectives import totals_of
 from research.runs.preparation.derived_settings import computing_model
 
 

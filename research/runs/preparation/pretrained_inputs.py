@@ -30,12 +30,12 @@ from research.data.tokenizers.tokenizer import as_subwords
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform, log
-from research.learner import ModelConfig
 from research.models import huggingface
 from research.models.classifiers import BertConfig, ImageClassifierConfig
 from research.models.huggingface.classifiers import read_classifier
 from research.models.huggingface.config_json import NoPort
 from research.pytorch.hub.configs import ConvertedTextConfig
+from research.recipe import ModelConfig
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.json_files import read_json

@@ -4,15 +4,20 @@ Each start tests the influence of one example, with synthetic examples on the ru
 that fails is refused. A stored run continues, and loses its verdict.
 """
 
+import jax
+
 from research.algorithms.sensitivity import excess_influence
 from research.base.user_code.source import own_parts
 from research.errors import UserError
 from research.hosts.group.log import inform, spinner
 from research.hosts.group.processes import on_process_0
+from research.models.wrapping.any_module import batch_multiple
+from research.parallel.jaxprs.rewriting import place_of
 from research.privacy.accounting import UNBOUNDED_INFLUENCE
+from research.recipe import RunStep
 from research.run_folder.storage.folder import RunFolder
 from research.runs.migrations.unexamined_steps import faults_of_earlier_steps
-from research.runs.preparation.setup import RunSetup
+from research.runs.preparation.setup import ROUNDING, RunSetup, change_by_exchange, random_batches
 
 
 def check_influence(setup: RunSetup) -> None:
@@ -23,12 +28,25 @@ def check_influence(setup: RunSetup) -> None:
             "alone, also in a `custom_vmap` or a callback"
         )
     engine = setup.training.engine
-    mixing = engine.single.analysis.mixing(True) if hasattr(engine, "clipping") else None
-    if mixing and mixing.is_certain:
+    if hasattr(engine, "clipping") and _mixes_examples(engine.single):
+        cause = engine.single.built.may_mix_at(True)
+        place = cause and place_of(cause)
         raise UserError(
-            f"the model mixes the examples of a batch at {mixing.place or 'some line'}, but "
-            "private training computes each example alone: remove what mixes them"
+            f"the model mixes the examples of a batch at {place or 'some line'}, but private "
+            "training computes each example alone: remove what mixes them"
         )
+
+
+def _mixes_examples(single: RunStep) -> bool:
+    """Returns whether a model certainly mixes its examples. Without a proof that it does not, its
+    gradient must change when two batches exchange examples."""
+    built = single.built
+    if batch_multiple(built.shapes) > 1:
+        return True
+    if not built.may_mix(train=True):
+        return False
+    with jax.set_mesh(single.mesh):
+        return change_by_exchange(single, random_batches(built.specification)) > ROUNDING
 
 
 def note_faults_of_model(setup: RunSetup, folder: RunFolder) -> None:

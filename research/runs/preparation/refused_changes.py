@@ -156,7 +156,7 @@ def frozen_checksum(setup: RunSetup) -> int | None:
     It is a sum of their bits, so it is the same on every mesh. All processes must call this.
     """
     experiment = setup.experiment
-    frozen = setup.training.engine.single.frozen
+    frozen = setup.training.engine.single.built.frozen
     # The files below an adapter and the arrays of `from_loss` have digests in the config. What JAX
     # draws for them from the run's seed is rounded differently on other devices.
     is_from_config = experiment.adapter is not None or isinstance(experiment.model, TreeModel)

@@ -153,7 +153,7 @@ def _on_fitting_mesh(
 def evaluated_arrays(engine: Engine) -> set[str]:
     """Returns the names in a state, except for copies and moments of the parameters that the
     trained model does not depend on. Clients keep theirs, and so does a user's kind of state."""
-    state, frozen = engine.abstract_state, engine.single.frozen
+    state, frozen = engine.abstract_state, engine.single.built.frozen
     if not type(engine).__module__.startswith("research."):
         return {*by_path(state)}
 
@@ -174,23 +174,23 @@ def evaluated_arrays(engine: Engine) -> set[str]:
 
 def stored_modules(engine: Engine, state: Any) -> list[Any]:
     """Returns `engine.modules(state)`, with `Layers` for the arrays on stages or a host."""
-    learner = engine.single
+    single = engine.single
     with jax.set_mesh(engine.mesh):
-        has_stacks = learner.stack.members or learner.mesh.shape["stage"] > 1
-        if engine.is_ensemble or not (has_stacks or learner.offload):
+        has_stacks = single.built.stack.members or single.mesh.shape["stage"] > 1
+        if engine.is_ensemble or not (has_stacks or single.plan.offload):
             return engine.modules(state)
         parameters, buffers = engine.evaluated(state)
-        arrays = by_path(parameters) | by_path(learner.frozen.values)
-        for name, parameter in learner.stored_weights().items():
+        arrays = by_path(parameters) | by_path(single.built.frozen.values)
+        for name, parameter in single.stored_weights().items():
             stack, shape, paths = arrays[name], parameter.shape, parameter.paths
             if parameter.layers:
                 sizes = stack.shape[: parameter.listed or stack.ndim - len(shape) + 1]
                 rows = positions(sizes, parameter.order)
                 for number, path in enumerate(paths):
                     arrays[path] = Layers(stack, rows[number :: len(paths)], shape, stack.dtype)
-        own = learner.own_shapes, nnx.to_pure_dict(learner.structure.frozen)
+        own = single.built.own_shapes, nnx.to_pure_dict(single.built.structure.frozen)
         parameters, frozen = jax.tree.map_with_path(lambda p, _: arrays[leaf_name(p[1:])], own)
-        return [learner.structure.merge(parameters, buffers, frozen)]
+        return [single.built.structure.merge(parameters, buffers, frozen)]
 
 
 def given_weights(experiment: Experiment) -> Weights:

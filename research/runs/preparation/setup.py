@@ -43,9 +43,6 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group import processes
 from research.hosts.system.cpu import keep_freed_memory, run_in_calling_thread
-from research.learner import Batch, Learner, ModelConfig, TrainState
-from research.learner.findings import check_module
-from research.learner.objectives import Turns, totals_of
 from research.losses import CrossEntropy, Loss, Objective, ObjectiveFunction, fitting_loss
 from research.losses.fit import fitting_objective
 from research.losses.function import FunctionLoss, exchanged, random_like
@@ -72,6 +69,9 @@ from research.parallel.spmd.compilation import (
 )
 from research.privacy.keys import RunSecret, StepKeys
 from research.pytorch.hub.configs import ConvertedConfig
+from research.recipe import Batch, ModelConfig, RunStep, TrainState
+from research.recipe.findings import check_module
+from research.recipe.objectives import Turns, totals_of
 from research.run_folder.storage.arrays.translation import Weights
 from research.runs.loop.tasks import LoadedTask, load_tasks
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
@@ -166,8 +166,10 @@ class RunSetup:
         self.training.traced = bool(experiment.run.profile)
         place = experiment.run.initialize_from
         if experiment.adapter is not None and place is not None:
-            learner = self.training.engine.single
-            learner.frozen.read = lambda: frozen_weights(experiment, learner, self.given_weights())
+            single = self.training.engine.single
+            single.built.frozen.read = lambda: frozen_weights(
+                experiment, single, self.given_weights()
+            )
         elif isinstance(experiment.model, TreeModel):
             experiment.model.place_frozen(self.training.engine.single)
 
@@ -179,7 +181,7 @@ class RunSetup:
         if not is_hugging_face(place):
             self._weights = self._open_weights(self.experiment)
         elif isinstance(model, ConvertedConfig):
-            specification = self.training.engine.single.specification
+            specification = self.training.engine.single.built.specification
             self._weights = converted_weights(model, specification, place)
         return self._weights
 
@@ -198,7 +200,7 @@ class RunSetup:
     def read_base(self) -> None:
         """Reads the `given_weights` below an adapter, and frees the memory of the others."""
         if self.experiment.adapter is not None and self.given_weights() is not None:
-            frozen = self.training.engine.single.frozen
+            frozen = self.training.engine.single.built.frozen
             values = frozen.read()
             frozen.read = lambda: values
         self._weights = None
@@ -207,13 +209,13 @@ class RunSetup:
         """Returns the setup of another `experiment` with the same mesh and data."""
         setup = RunSetup(experiment, self.mesh, self.data, self.keys.secret, self._open_weights)
         setup.derived, setup._tasks = self.derived, self._tasks
-        setup.training.engine.single.compiler.kernels = self.kernels
+        setup.training.engine.single.compilation.kernels = self.kernels
         return setup
 
     @property
     def kernels(self) -> KernelChoices:
         """The decisions about the model's kernels."""
-        return self.training.engine.single.compiler.kernels
+        return self.training.engine.single.compilation.kernels
 
     @property
     def needs_secret(self) -> bool:
@@ -286,31 +288,31 @@ def objective_of(experiment: Experiment, model: Any, specification: Specificatio
     return fitted(chosen)
 
 
-def mixes_conversations(learner: Learner) -> bool:
+def mixes_conversations(single: RunStep) -> bool:
     """Returns whether sequences hold several conversations, and the model does not ask where."""
-    is_packed = "documents" in learner.specification.batch(2)
-    if not is_packed or getattr(learner.shapes, "reads_packed_tokens", False):
+    is_packed = "documents" in single.built.specification.batch(2)
+    if not is_packed or getattr(single.built.shapes, "reads_packed_tokens", False):
         return False
-    return not learner.analysis.trace(True).used().batch["documents"]
+    return not single.built.trace(True).used().batch["documents"]
 
 
 def check_trainable(training: Training, algorithm: Algorithm | None = None) -> None:
     """Raises UserError for a model that would train wrongly without a sign of it. A stored run with
     such a model still opens."""
-    learner, optimizer = training.engine.single, training.setup.optimizer
-    check_module(learner)
-    seeds = shared_seeds(learner.loss)
+    single, optimizer = training.engine.single, training.setup.optimizer
+    check_module(single)
+    seeds = shared_seeds(single.built.loss)
     if seeds and not isinstance(training.engine, SynchronousEngine):
         raise UserError(
             f"the loss uses the integers of `{min(seeds)}` as a seed, so all replicas and clients "
             "would draw the same random numbers: add the argument `key` to the loss, and draw "
             "from that"
         )
-    is_own = learner.has_own_objective or isinstance(learner.loss, FunctionLoss)
+    is_own = single.built.has_own_objective or isinstance(single.built.loss, FunctionLoss)
     if is_own and training.account is not None and training.account.budget.unit != "client":
         _check_single_examples(training)
-    parameters = jax.tree.leaves_with_path(learner.abstract_state.parameters)
-    if not (names := [learner.lists.names(p)[0] for p, w in parameters if w.dtype.kind == "c"]):
+    parameters = jax.tree.leaves_with_path(single.abstract_state.parameters)
+    if not (names := [single.lists.names(p)[0] for p, w in parameters if w.dtype.kind == "c"]):
         return
     if training.account is not None or (algorithm and not algorithm.takes_complex_weights()):
         refuse_complex(names[0])
@@ -323,26 +325,24 @@ def check_trainable(training: Training, algorithm: Algorithm | None = None) -> N
 
 def _check_single_examples(training: Training) -> None:
     """Raises UserError if private training cannot learn a user's loss from single examples."""
-    learner, name = training.engine.single, training.engine.single.loss.name
-    draw = partial(random_like, np.random.default_rng(0), (0.05, 0.95))  # reveals no record
-    shapes = {k: v for k, v in training.data.specification.batch(8).items() if k != "weights"}
-    batches = jax.tree.map(draw, (shapes, shapes))
-    is_of_trees = isinstance(learner.shapes, TreeModule)
+    single, name = training.engine.single, training.engine.single.built.loss.name
+    batches = random_batches(training.data.specification)
+    is_of_trees = isinstance(single.built.shapes, TreeModule)
     examples = training.data.train
     has_larger_units = isinstance(examples, UnitExamples) and examples.size > 1
-    may_mix = is_of_trees and not is_sum_of_examples(learner.loss)
+    may_mix = is_of_trees and not is_sum_of_examples(single.built.loss)
     with jax.set_mesh(training.setup.mesh):
-        if may_mix and not has_larger_units and _learns_only_from_batches(learner, batches):
+        if may_mix and not has_larger_units and _learns_only_from_batches(single, batches):
             raise UserError(
                 f"private training calls {name} for each example alone, but its gradient then "
                 "does not depend on the example, as with a contrastive loss, so ε would be spent "
                 "on noise: use a loss of single examples, with any negatives inside the example"
             )
-        if not (problem := dependence(learner, batches)):
+        if not (problem := dependence(single, batches)):
             return
     # Without its count, even a mean of independent examples is no sum of theirs.
-    is_stated = learner.analysis.independent_examples
-    if not is_of_trees or (is_stated and not has_count_of_kind(learner.loss, Count.UNKNOWN)):
+    is_stated = single.built.independent_examples
+    if not is_of_trees or (is_stated and not has_count_of_kind(single.built.loss, Count.UNKNOWN)):
         raise UserError(f"{problem}: private training needs a loss of single examples")
     if not is_stated:
         raise UserError(
@@ -352,23 +352,30 @@ def _check_single_examples(training: Training) -> None:
         )
 
 
-def _summed_gradient(learner: Learner, state: TrainState, batch: Batch) -> Tree:
+def random_batches(specification: Specification) -> tuple[Batch, Batch]:
+    """Returns two batches of 8 random examples, which reveal no record."""
+    draw = partial(random_like, np.random.default_rng(0), (0.05, 0.95))
+    shapes = {name: leaf for name, leaf in specification.batch(8).items() if name != "weights"}
+    return jax.tree.map(draw, (shapes, shapes))
+
+
+def _summed_gradient(single: RunStep, state: TrainState, batch: Batch) -> Tree:
     """Returns the gradient of the losses of a `batch` with keys, near the parameters of `state`."""
 
     def disturbed(leaf: jax.Array) -> jax.Array:  # zeros could hide a part of the model
         return leaf + 0.01 * jax.random.normal(jax.random.key(0), leaf.shape, leaf.dtype)
 
     parameters = jax.tree.map(disturbed, state.parameters)
-    return jax.grad(learner.objective, has_aux=True)(parameters, state.buffers, batch)[0]
+    return jax.grad(single.objective, has_aux=True)(parameters, state.buffers, batch)[0]
 
 
-def _learns_only_from_batches(learner: Learner, batches: tuple[Batch, Batch]) -> bool:
+def _learns_only_from_batches(single: RunStep, batches: tuple[Batch, Batch]) -> bool:
     """Returns whether the gradients of two batches of 8 differ, but not those of their single
     examples. A penalty of the weights is in both gradients, and cancels."""
 
     def distance(state: TrainState, pair: Batch, keys: jax.Array) -> jax.Array:
         def gradient(batch: Batch) -> Tree:
-            summed = _summed_gradient(learner, state, batch | {"keys": keys})
+            summed = _summed_gradient(single, state, batch | {"keys": keys})
             is_kept = jnp.isfinite(optax.tree.norm(summed))  # private training drops the others
             return jax.tree.map(lambda leaf: jnp.where(is_kept, leaf, 0), summed)
 
@@ -382,33 +389,39 @@ def _learns_only_from_batches(learner: Learner, batches: tuple[Batch, Batch]) ->
         return of_rows.sum(), distance(state, pair, keys)
 
     pair = jax.tree.map(lambda *leaves: np.stack(leaves), *batches)
-    of_examples, of_batches = learner.jit(distances)(learner.init(), pair)
+    of_examples, of_batches = single.jit(distances)(single.init(), pair)
     # For a sum over examples, the triangle inequality gives of_examples >= of_batches.
     return bool(of_examples < ROUNDING * of_batches)
 
 
-def dependence(learner: Any, batches: tuple[Any, Any]) -> str:
+def dependence(single: RunStep, batches: tuple[Batch, Batch]) -> str:
     """Returns a sentence if the summed gradient changes when two batches of 8 exchange examples."""
+    share = change_by_exchange(single, batches)
+    if not share > ROUNDING:
+        return ""
+    return (
+        f"--independent-examples is True, but the gradient of {single.built.loss.name} changes by "
+        f"{share:.1%} when two batches exchange examples"
+    )
+
+
+def change_by_exchange(single: RunStep, batches: tuple[Batch, Batch]) -> float:
+    """Returns that change as a share of the gradient, for the turn in which it is largest."""
 
     def change(state: Any, stacked: Any) -> jax.Array:
         def gradient(batch: Any) -> Tree:
             keys = jax.random.split(jax.random.key(0), 8)
-            return _summed_gradient(learner, state, batch | {"keys": keys})
+            return _summed_gradient(single, state, batch | {"keys": keys})
 
         four = jax.tree.leaves(jax.lax.map(gradient, stacked))
         difference = optax.tree.norm([g[0] + g[1] - g[2] - g[3] for g in four])
         return jnp.divide(difference, optax.tree.norm([g[0] + g[1] for g in four]) + 1e-30)
 
-    state, compiled = learner.init(), learner.jit(change)
+    state, compiled = single.init(), single.jit(change)
     stacked = jax.tree.map(lambda *leaves: np.stack(leaves), *batches, *exchanged(*batches))
-    for step in range(sum(turn.steps for turn in getattr(learner.loss, "turns", ())) or 1):
-        share = float(compiled(state._replace(step=jnp.int32(step)), stacked))
-        if share > ROUNDING:
-            return (
-                f"--independent-examples is True, but the gradient of {learner.loss.name} "
-                f"changes by {share:.1%} when two batches exchange examples"
-            )
-    return ""
+    steps = range(sum(turn.steps for turn in getattr(single.built.loss, "turns", ())) or 1)
+    shares = [compiled(state._replace(step=jnp.int32(step)), stacked) for step in steps]
+    return float(np.fmax.reduce(shares))
 
 
 def _arithmetic(device: jax.Device) -> list[str | None]:
@@ -519,10 +532,10 @@ def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None, 
 
 def _check_zero(algorithm: Algorithm, training: Training) -> None:
     zero, engine = training.setup.zero, training.engine
-    if engine.single.zero != zero and engine.mesh.shape["fsdp"] > 1:
+    if engine.single.layout.zero != zero and engine.mesh.shape["fsdp"] > 1:
         raise UserError(
-            f"--algorithm {option_name(algorithm)} has a learner without --sharding.zero {zero}: "
-            "let it call `setup.learner()`, or use --sharding.zero 3"
+            f"--algorithm {option_name(algorithm)} has a step without --sharding.zero {zero}: "
+            "let it call `setup.run_step()`, or use --sharding.zero 3"
         )
 
 

@@ -42,7 +42,7 @@ def share_programs(
                 engine = build(other_algorithm, setup._replace(loss=other_loss)).engine
         except Exception:  # a user's class may refuse other numbers, in any way
             return None
-        engine.single.compiler.kernels = training.engine.single.compiler.kernels
+        engine.single.compilation.kernels = training.engine.single.compilation.kernels
         return engine
 
     names = []

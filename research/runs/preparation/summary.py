@@ -21,7 +21,6 @@ from research.data.source import size_of
 from research.data.texts.chat import ChatConfig
 from research.experiment import Experiment
 from research.hosts.group.log import inform, print_summary, warn_of_cost
-from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
 from research.parallel.rewrites.offload import OFFLOADED
@@ -31,6 +30,7 @@ from research.parallel.spmd.layout import (
     shares_of_axes,
     warning_of_fsdp,
 )
+from research.recipe.findings import findings
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.logged_run import evaluation_at
 from research.run_folder.storage.logs.metrics import Curves, read
@@ -105,18 +105,18 @@ def print_inferred(run_setup: RunSetup) -> None:
 
 def inferred(run_setup: RunSetup) -> dict[str, str]:
     """Returns the lines of the summary about the model, the loss and the optimizer."""
-    learner = run_setup.training.engine.single
-    lines = findings(learner) | {
+    single = run_setup.training.engine.single
+    lines = findings(single) | {
         "optimizer": describe_groups(run_setup.training.setup.optimizer),
-        "mup": describe_mup(learner.mup),
+        "mup": describe_mup(single.mup),
         "clipping": _clipping(run_setup.experiment),
         "derived": run_setup.derived,
-        "sharding": describe_sharding(learner.shards),
+        "sharding": describe_sharding(single.shards),
         "zero": describe_zero(run_setup),
     }
     if offload := run_setup.experiment.sharding.offloaded:
         lines["on the host"] = OFFLOADED[offload]
-    data, loss = run_setup.data, learner.loss
+    data, loss = run_setup.data, single.built.loss
     is_ours = isinstance(loss, CrossEntropy) and loss.ignore == data.specification.ignored
     if is_ours and data.tokenizer is not None:  # the loader sets this label, and no file has it
         is_chat = isinstance(run_setup.experiment.data, ChatConfig)
@@ -126,13 +126,14 @@ def inferred(run_setup: RunSetup) -> dict[str, str]:
 
 def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
     """Yields a warning for each mesh axis that leaves most weights whole."""
-    learner = run_setup.training.engine.single
-    weights = learner.shards, learner.frozen.abstract
-    if warning := warning_of_fsdp(learner.mesh, learner.shard_over_context, *weights):
+    single = run_setup.training.engine.single
+    weights = single.shards, single.built.frozen.abstract
+    if warning := warning_of_fsdp(single.mesh, single.plan.shard_over_context, *weights):
         yield warning
-    shares = shares_of_axes(learner.shards, learner.frozen.abstract)
+    shares = shares_of_axes(single.shards, single.built.frozen.abstract)
     split, staged = shares.get("tensor"), shares["stage"].share if "stage" in shares else 0
-    if learner.is_uneven and staged < SMALL_SHARE:
+    stages = single.passes.stages
+    if stages and stages.gathers_layers and staged < SMALL_SHARE:
         yield (
             f"every stage stores {1 - staged:.0%} of the weights: to save memory, let --mesh.stage "
             "divide the number of layers or their width, or add --mesh.fsdp"
@@ -146,25 +147,25 @@ def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
 
 def describe_zero(run_setup: RunSetup) -> str:
     """Returns a line about stage 1 or 2 of ZeRO, with all that costs further bytes or memory."""
-    learner, experiment = run_setup.training.engine.single, run_setup.experiment
+    single, experiment = run_setup.training.engine.single, run_setup.experiment
     if (stage := experiment.sharding.zero or 3) == 3:
         return ""
-    if learner.zero == 3:
+    if single.layout.zero == 3:
         return f"ZeRO-{stage} shards nothing, because --mesh.fsdp is 1"
     parts = [f"ZeRO-{stage} shards the optimizer's state, and all-gathers the weights once a step"]
-    if learner.accumulates_by_device:
+    if single.accumulates_by_device:
         parts.append("each device accumulates unsharded gradients, which are reduced once")
-    elif learner.microbatches > 1:
+    elif single.plan.microbatches > 1:
         parts.append("each microbatch reduces its gradients, because it cannot be divided")
-    elif not learner.structure.is_model:
+    elif not single.built.structure.is_model:
         parts.append("XLA may all-reduce an embedding's gradient, which `research inspect` shows")
-    if any(leaf.dtype.itemsize == 2 for leaf in jax.tree.leaves(learner.sent_shards)):
+    if any(leaf.dtype.itemsize == 2 for leaf in jax.tree.leaves(single.layout.sent)):
         parts.append("accelerators all-gather in 16 bits, and the float32 weights are sharded")
-    elif stage == 1 and learner.after_step.function is not None:
+    elif stage == 1 and single.after_step.function is not None:
         parts.append("after_step needs replicated weights, so they are all-gathered in float32")
     if isinstance(experiment.optimizer, Muon | Shampoo | SOAP):
         parts.append(f"{option_name(experiment.optimizer)} also communicates unsharded matrices")
-    if stage == 2 and learner.after_step.function is not None:
+    if stage == 2 and single.after_step.function is not None:
         parts.append("buffers that after_step changes are sharded, and all-gathered too")
     if experiment.adapter is not None:
         parts.append("frozen weights are replicated")

@@ -22,12 +22,12 @@ from research.errors import UserError, is_interactive
 from research.experiment import Change
 from research.hosts.group.log import errors_as_warnings, inform, log, spinner
 from research.hosts.group.processes import is_first
-from research.learner.evaluation.scores import (
+from research.losses import Loss
+from research.recipe.evaluation.scores import (
     describe_scores,
     scores_of,
 )
-from research.learner.evaluation.totals import is_by_client, joined, means, text_metrics
-from research.losses import Loss
+from research.recipe.evaluation.totals import is_by_client, joined, means, text_metrics
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.kept_steps import Step

@@ -56,7 +56,7 @@ def export_adapter(
         nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), matrices))
         outputs = None
         if isinstance(model, TransformerConfig):
-            arguments = (model, trained._engine.single.specification, module, adapter, base)
+            arguments = (model, trained._engine.single.built.specification, module, adapter, base)
             on_process_0(lambda: huggingface.export_adapter(*arguments, destination))
         else:
             outputs = outputs_of(trained)

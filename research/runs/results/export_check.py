@@ -97,7 +97,7 @@ def _architecture(trained: TrainedModel, model: object, base: Path) -> "Architec
     from research.pytorch.hub.architecture import Architecture
 
     if isinstance(model, ConvertedConfig):
-        return model.architecture(trained._engine.single.specification)
+        return model.architecture(trained._engine.single.built.specification)
     settings = (base / "config.json").read_text(encoding="utf-8")
     return Architecture(settings, "tokens", vocabulary_size=getattr(model, "vocabulary_size", None))
 
@@ -115,7 +115,7 @@ def _has_rounded_base(experiment: Experiment, base: Path) -> bool:
 def _example(trained: TrainedModel, model: object) -> tuple[np.ndarray, str, object] | None:
     """Returns an example for the run, the task in `transformers`, and the same example for that.
     There is none for a classifier of tokens without a tokenizer."""
-    specification, inputs = trained._engine.single.specification, trained.schema.any_inputs
+    specification, inputs = trained._engine.single.built.specification, trained.schema.any_inputs
     if isinstance(model, ImageClassifierConfig):
         images = np.random.default_rng(0).standard_normal((1, *specification.shape), np.float32)
         pixels = model.pixels(jax.numpy.asarray(images)).transpose(0, 3, 1, 2)

@@ -52,7 +52,7 @@ def fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
     if not isinstance(model, TransformerConfig):
         return _is_pretrained_classifier(experiment) or _is_converted_language_model(trained, model)
     try:
-        write_config(model.complete(trained._engine.single.specification))
+        write_config(model.complete(trained._engine.single.built.specification))
     except UserError as error:
         inform(f"this export has --format jax, because {error}")
         return False
@@ -60,7 +60,7 @@ def fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
 
 
 def _is_converted_language_model(trained: TrainedModel, model: object) -> bool:
-    specification = trained._engine.single.specification
+    specification = trained._engine.single.built.specification
     return isinstance(model, ConvertedConfig) and model.architecture(specification).task == "tokens"
 
 
@@ -99,7 +99,9 @@ def export_for_hugging_face(
         else:
             parameters = engine.parameters(state)
         tokens = special_tokens(tokenizer)
-        huggingface.export(model, engine.single.specification, parameters, destination, tokens)
+        huggingface.export(
+            model, engine.single.built.specification, parameters, destination, tokens
+        )
         on_process_0(lambda: add_tokenizer(tokenizer, destination))
     elif _is_converted_language_model(trained, model):
         cast("HubModel", trained.module).save(destination)
@@ -147,7 +149,7 @@ def outputs_of(trained: TrainedModel) -> Outputs:
         return Outputs(names, "regression", (means, deviations))
     if isinstance(targets, Labels):
         return Outputs(targets.names, "multi_label_classification")
-    numbers = [*map(str, range(trained._engine.single.specification.outputs))]
+    numbers = [*map(str, range(trained._engine.single.built.specification.outputs))]
     return Outputs(getattr(targets, "names", None) or numbers)
 
 

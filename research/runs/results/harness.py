@@ -37,6 +37,7 @@ from research.models.optional_methods import context_limits
 from research.models.sampling.generation import Generator, Sampling, on_all_processes
 from research.models.specification import Specification
 from research.parallel.spmd.layout import constrain, is_split, num_parts
+from research.recipe.evaluation.one_model import loss_chunks
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.kept_steps import Step
 from research.runs.loop.tasks import explaining_task, is_own, load_members, task_manager
@@ -130,7 +131,7 @@ class Scorer(TemplateLM):
         rows = max(1, min(rows_at_once, experiment.data.batch))
         self._tokens_of_batch = rows * specification.shape[0]
         # Log-likelihoods need all logits of a batch, of which a step may hold only a chunk.
-        self._scored_tokens = self._tokens_of_batch // engine.single.loss_chunks(rows)
+        self._scored_tokens = self._tokens_of_batch // loss_chunks(engine.single, rows)
         with jax.set_mesh(mesh):
             self._parts = num_parts("batch")
             self._shortest = longest if is_split("sequence") else max(shortest, SHORTEST)

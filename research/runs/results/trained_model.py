@@ -29,13 +29,13 @@ from research.data.shapes import Zeros
 from research.errors import UserError
 from research.hosts.group.log import inform
 from research.hosts.group.processes import to_host
-from research.learner.learner import Learner
 from research.losses import BinaryCrossEntropy, Objective, Totals
 from research.models.frozen import Frozen, set_class_of_frozen
 from research.models.model import inputs_of
 from research.models.wrapping.modes import in_mode
 from research.parallel.layer_stacks.rows import Layers
 from research.parallel.spmd.layout import num_parts
+from research.recipe.step import RunStep
 from research.runs.loop.probe import Arrays, Probe
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.results.predictions import Predictions, in_batches, prediction_columns
@@ -152,7 +152,7 @@ class TrainedModel:
                 f"the inputs reach {np.abs(inputs).max():.3g}, but the model reads standardized "
                 "ones: give raw records to `predict`, or call `model.outputs` if these are encoded"
             )
-        records = NewRecords(self.schema, self._engine.single.specification, missing="refuse")
+        records = NewRecords(self.schema, self._engine.single.built.specification, missing="refuse")
         return np.concatenate([chunk.inputs for chunk in records.chunks(inputs)])
 
     def totals(self, batch: dict[str, Tree]) -> Totals:
@@ -215,7 +215,7 @@ class TrainedModel:
         if missing not in (None, "refuse", "drop", "fill"):
             raise UserError(f"--missing is {missing!r}, but must be refuse, drop or fill")
         columns = (keep,) if isinstance(keep, str) else tuple(keep)
-        specification = self._engine.single.specification
+        specification = self._engine.single.built.specification
         options = ReadOptions(**dialect)
         return NewRecords(
             self.schema,
@@ -235,7 +235,7 @@ class TrainedModel:
 
     def check_predicts(self) -> None:
         """Raises UserError if the algorithm has left a part of this model untrained."""
-        if not isinstance(self._engine, Learner):
+        if not isinstance(self._engine, RunStep):
             self._engine.check_predicts()
 
     # What the outputs are -------------------------------------------------------------------------
@@ -243,12 +243,12 @@ class TrainedModel:
     @property
     def input_types(self) -> Tree:
         """The `ArrayType` of the encoded inputs of one example, or a dict of them."""
-        return self._engine.single.specification.example_of("examples")["inputs"]
+        return self._engine.single.built.specification.example_of("examples")["inputs"]
 
     @property
     def loss(self) -> Objective:
         """The loss with which the model was trained."""
-        return self._engine.single.loss
+        return self._engine.single.built.loss
 
     @property
     def has_logits(self) -> bool:
@@ -286,7 +286,7 @@ class TrainedModel:
 
         These are the server's, the mean of the replicas, or those of a `member` of an ensemble.
         """
-        if not isinstance(self._engine.single.shapes, TreeModule):
+        if not isinstance(self._engine.single.built.shapes, TreeModule):
             raise UserError("only a model of `Experiment.from_loss` has trees: use `module`")
         with jax.set_mesh(self._mesh):
             modules = self._engine.modules(self._state)
@@ -326,7 +326,7 @@ class TrainedModel:
     def _members(self) -> Call:
         def members(state: Tree, inputs: Tree) -> jax.Array:
             count = len(jax.tree.leaves(inputs)[0])
-            zeros = Zeros(self._engine.single.specification, "examples", count)
+            zeros = Zeros(self._engine.single.built.specification, "examples", count)
             batch = zeros.rows(np.arange(count))
             predictions = self._ensemble.predict(state, batch | {"inputs": inputs})
             return predictions.log_probabilities.swapaxes(0, 1)

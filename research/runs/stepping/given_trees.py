@@ -11,9 +11,9 @@ import numpy as np
 
 from research.base import Tree
 from research.errors import UserError
-from research.learner import Learner
 from research.optimizers.groups import name_of
 from research.parallel.layer_stacks.rows import LayerOrder
+from research.recipe import RunStep
 from research.run_folder.storage.arrays.translation import Translation, Weights, by_path
 from research.runs.loop.probe import by_name
 
@@ -56,18 +56,18 @@ def placed_like(expected: Tree, given: Tree, kind: str) -> Tree:
     return jax.tree.map_with_path(place, expected)
 
 
-def note_order(learner: Learner, state: Tree) -> None:
-    """Remembers that the stacks of `state` are in the order of this learner's stages."""
-    arrays = _HANDED_OUT.setdefault(tuple(learner.orders.items()), WeakValueDictionary())
+def note_order(single: RunStep, state: Tree) -> None:
+    """Remembers that the stacks of `state` are in the order of this step's stages."""
+    arrays = _HANDED_OUT.setdefault(tuple(single.orders.items()), WeakValueDictionary())
     for leaf in jax.tree.leaves(state):
         if isinstance(leaf, jax.Array):
             arrays[id(leaf)] = leaf
 
 
-def in_order_of(learner: Learner, placed: Tree, given: Tree) -> Tree:
-    """Returns the state `placed` with its layers where this learner's stages store them. It was
+def in_order_of(single: RunStep, placed: Tree, given: Tree) -> Tree:
+    """Returns the state `placed` with its layers where this step's stages store them. It was
     made from `given`, whose arrays may come from Steppers with other schedules."""
-    own_orders = tuple(learner.orders.items())
+    own_orders = tuple(single.orders.items())
     arrays = by_path(placed)
     originals = by_path(given)
     unknown = set(originals)  # the arrays that no Stepper has handed out
@@ -81,7 +81,7 @@ def in_order_of(learner: Learner, placed: Tree, given: Tree) -> Tree:
         if not names:
             continue
         stored = Weights.of(placed, dict(orders))
-        translation = Translation(stored, placed, lambda: learner.descriptions)
+        translation = Translation(stored, placed, lambda: single.descriptions)
         if translation.misfits:
             raise UserError(
                 f"`{translation.misfits[0]}` of this state has other layers than in "

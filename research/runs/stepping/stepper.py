@@ -24,9 +24,9 @@ from research.errors import Diverged, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform, inform_once, warn_of_failure
 from research.hosts.group.processes import join, to_host
-from research.learner import Batch
 from research.optimizers import Parametrization
 from research.optimizers.optimizer import SKIPPED_IN_STEP
+from research.recipe import Batch
 from research.run_folder.recorder import MetricsLogger, first_not_finite
 from research.run_folder.storage.arrays.state_checks import Worst, examine
 from research.run_folder.storage.arrays.translation import by_path
@@ -298,14 +298,14 @@ class Stepper:
         """Returns the trained parameters by name, sharded over the devices."""
         with jax.set_mesh(self._setup.mesh):
             model = self._probe.model(self._run.state)
-            return by_name(with_places(self._probe.learner, model.parameters))
+            return by_name(with_places(self._probe.single, model.parameters))
 
     def gradients(self, batch: Tree = None) -> Arrays:
         """Returns the gradient of the mean loss over `batch` (None: the next one), before any
         clipping, by the names of the parameters. Of clients, the first local batches count."""
         with self._looking() as probe:
             gradient, _ = probe.gradient(probe.model(self._run.state), self._batch(batch))
-            return by_name(with_places(probe.learner, gradient))
+            return by_name(with_places(probe.single, gradient))
 
     def norms(self, batch: Tree = None) -> "pandas.DataFrame":
         """Returns a row for each layer, with the norms of its `gradient` and its `update` in the

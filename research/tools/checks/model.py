@@ -41,17 +41,19 @@ def arguments_of_loss_are_known(trial: Trial) -> Iterator[str]:
 
 def examples_have_own_noise(trial: Trial) -> Iterator[str]:
     """In training, Linen's dropout gives copies of one example different outputs."""
-    learner = trial.alone.training.engine.single
-    if learner.has_own_objective or not (streams := linen_streams(learner.shapes, train=True)):
+    single = trial.alone.training.engine.single
+    if single.built.has_own_objective or not (
+        streams := linen_streams(single.built.shapes, train=True)
+    ):
         return
     copies = jax.tree.map(lambda leaf: np.repeat(leaf, 8, axis=0), trial.examples(1))
 
     def outputs(model: Any, key: jax.Array) -> list[jax.Array]:
-        module, keys = learner.module(*model), jax.random.split(key, 8)
+        module, keys = single.module(*model), jax.random.split(key, 8)
         return jax.tree.leaves(forward(module, inputs_of(module, copies), train=True, keys=keys)[0])
 
     with jax.set_mesh(trial.alone.mesh):
-        model, compiled = jax.jit(learner.start)(), learner.jit(outputs)
+        model, compiled = jax.jit(single.start)(), single.jit(outputs)
         with recording_streams() as requests:
             first, second = (jax.device_get(compiled(model, jax.random.key(n))) for n in (0, 1))
     # Other streams may be meant for the whole batch, as noise on the weights is.
@@ -124,9 +126,9 @@ def independence_is_true(trial: Trial) -> Iterator[str]:
     """If two batches exchange independent examples, the sum of their gradients stays the same."""
     if not trial.experiment.independent_examples:
         return
-    learner = trial.alone.training.engine.single
+    single = trial.alone.training.engine.single
     with jax.set_mesh(trial.alone.mesh):
-        problem = dependence(learner, (trial.examples(8), trial.examples(8, 8)))
+        problem = dependence(single, (trial.examples(8), trial.examples(8, 8)))
     if problem:
         yield f"{problem}: state False, or remove what mixes the examples, such as BatchNorm"
 
@@ -138,7 +140,7 @@ def loss_is_a_sum(trial: Trial) -> Iterator[str]:
         return
     batch: Any = trial.examples(8)
     single = trial.alone.training.engine.single
-    random, (shapes, structure) = np.random.default_rng(0), jax.tree.flatten(single.outputs())
+    random, (shapes, structure) = np.random.default_rng(0), jax.tree.flatten(single.built.outputs())
     leaves = [
         np.zeros(leaf.shape, np.float32)
         if number in loss.shared_outputs

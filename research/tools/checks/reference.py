@@ -13,10 +13,10 @@ import optax
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from research.learner.objectives import Turns, totals_of
 from research.losses.objective import at_step
 from research.models.wrapping.any_module import buffers_of
 from research.optimizers.matrix_parameters import with_parameter_layout
+from research.recipe.objectives import Turns, totals_of
 
 
 class Reference:

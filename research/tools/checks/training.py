@@ -204,14 +204,14 @@ class _Updates(NamedTuple):
 
 @jax.default_matmul_precision("highest")  # accelerators would round to fewer bits
 def _compare_updates(reference: Reference, setup: RunSetup) -> _Updates:
-    learner = setup.training.engine.single
-    if not learner.sees_whole_batch:
+    single = setup.training.engine.single
+    if not single.sees_whole_batch:
         raise UserError("its settings let each microbatch stand for the batch")
     steps = first_steps(setup, 2, keep=True)
-    noise, share = NARROW if reference.has_16_bits or learner.compute.dtype else WIDE
+    noise, share = NARROW if reference.has_16_bits or single.built.compute.dtype else WIDE
     with jax.set_mesh(reference.setup.mesh):
         states = steps.initial, *steps.states
-        first, *found = ((learner.in_order(each.parameters), each.buffers) for each in states)
+        first, *found = ((single.layout.listed(each.parameters), each.buffers) for each in states)
         plain = (reference.train(*first, noise * (n > 0), n) for n in range(5))
         undecided = []
         for step, trees in enumerate(zip(found, *plain, strict=True), 1):
@@ -265,7 +265,7 @@ def step_sends_what_it_needs(trial: Trial) -> Iterator[str]:
         log("  not compared, because no formula has the collectives of these local steps")
         return
     experiment = replace(trial.experiment, mesh=MeshConfig())
-    if not trial.alone.training.engine.single.separates_examples:
+    if not trial.alone.training.engine.single.built.separates_examples():
         # Each microbatch of such a model sends its gradients, which is no mistake of the user.
         optimizer: Any = experiment.optimizer
         experiment = replace(experiment, optimizer=replace(optimizer, microbatches=1))

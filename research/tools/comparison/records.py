@@ -21,8 +21,8 @@ from research.base.user_code.source import source_of
 from research.cost.goodput import Assumptions
 from research.errors import UserError
 from research.experiment import Experiment
-from research.learner import ModelConfig
 from research.optimizers import Optimizer, ScheduledOptimizer, with_learning_rate
+from research.recipe import ModelConfig
 
 EVALUATIONS = 6
 """Number of evaluations in a run. They are the points of its curve."""

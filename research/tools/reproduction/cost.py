@@ -16,9 +16,10 @@ from flax import nnx
 
 from research.data import load_data
 from research.experiment import Experiment
-from research.learner.placed_model import Compiler
 from research.models.wrapping.any_module import forward
 from research.models.wrapping.building import build_module
+from research.parallel.compiling.checked_programs import CheckedProgram, Compilation
+from research.parallel.rewrites.order import RewriteSettings, call_with_passes
 from research.runs.planning.inspect import stated_unit
 
 TIMED_SECONDS = 0.1
@@ -114,7 +115,9 @@ def seconds_per_example(experiment: Experiment) -> float:
         model = nnx.merge(graph, parameters, others, copy=True)
         return jnp.sum(forward(model, inputs, train=True)[0] ** 2)
 
-    gradient = Compiler().jit(jax.grad(objective)).lower(parameters, others, inputs).compile()
+    settings = RewriteSettings(has_convolutions=True, is_finished=True)
+    with_passes = partial(call_with_passes, settings, jax.grad(objective))
+    gradient = CheckedProgram(Compilation(), with_passes, {}).compile(parameters, others, inputs)
     times: list[float] = []
     while sum(times) < TIMED_SECONDS or len(times) < 2:  # the first call allocates memory
         began = time.perf_counter()

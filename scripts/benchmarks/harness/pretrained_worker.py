@@ -46,7 +46,7 @@ def reigen(name: str) -> Functions:
             setup = prepare(experiment.replace({"model.dropout": 0.0}))  # as on the other side
         jax.set_mesh(setup.mesh)
         held.update(setup=setup, engine=setup.training.engine, programs=setup.training.programs)
-        jax.block_until_ready(held["engine"].single.frozen.values)
+        jax.block_until_ready(held["engine"].single.built.frozen.values)
 
     def step(tokens: list[list[int]]) -> float:
         rows, programs = np.array(tokens, np.int32), held["programs"]

@@ -66,7 +66,7 @@ def train(
     mesh = MeshConfig(data=1) if mesh is None else mesh
     built = mesh.build(jax.devices()[: mesh.replica * mesh.data])
     here = setup(built, optimizer)
-    engine: Any = algorithm.engine(here) if algorithm else SynchronousEngine(here.learner())
+    engine: Any = algorithm.engine(here) if algorithm else SynchronousEngine(here.run_step())
     metrics = []
     with jax.set_mesh(built):
         state = programs_of(engine).init()
@@ -232,7 +232,7 @@ def final_loss(
     mesh = MeshConfig(data=1).build(jax.devices()[:1])
     optimizer = SGD(rate, schedule="constant", clip=None)
     here = Setup(MLPConfig(widths=(64,)), data, optimizer, mesh, steps, len(rows), seed)
-    engine: Any = algorithm.engine(here) if algorithm else SynchronousEngine(here.learner())
+    engine: Any = algorithm.engine(here) if algorithm else SynchronousEngine(here.run_step())
     feed = Batches(data.train, len(rows), seed)
     with jax.set_mesh(mesh):
         state = programs_of(engine).init()

@@ -14,10 +14,10 @@ from research.algorithms import DeepEnsemble, Setup
 from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.data import shapes_only
 from research.errors import UserError
-from research.learner.evaluation.combination import CombinationName, combination
 from research.models import CNNConfig, MLPConfig, Specification
 from research.optimizers import SGD, Adam, AdamW, Optax, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
+from research.recipe.evaluation.combination import CombinationName, combination
 from tests.engines import programs_of
 
 TABLE = Specification(shape=(6,), outputs=3)
@@ -38,7 +38,7 @@ def setup(model: Any = MODEL, optimizer: Optimizer = ADAM, mesh: MeshConfig | No
 
 @cache
 def single(model: Any = MODEL, optimizer: Optimizer = ADAM) -> SynchronousEngine:
-    return SynchronousEngine(setup(model, optimizer).learner())
+    return SynchronousEngine(setup(model, optimizer).run_step())
 
 
 @cache
@@ -206,7 +206,7 @@ def test_members_can_have_different_weight_decays_with_any_optax_optimizer() -> 
     engine = algorithm.build(setup(MODEL, optimizer)).engine
     state, _ = train(engine, batches())
     decaying = replace(optimizer, arguments={"weight_decay": 0.3})
-    alone = SynchronousEngine(setup(MODEL, decaying).learner())
+    alone = SynchronousEngine(setup(MODEL, decaying).run_step())
     expected, _ = train_alone(start_of(engine, 2), 2, alone)
     assert_same(member_of(state, 2).parameters, expected)
 

@@ -19,7 +19,7 @@ from research.algorithms.private.engine.mechanism import Mechanism, PrivateEngin
 from research.data import CyclicBatches, DistillationData, ImagesConfig, PoissonBatches
 from research.errors import UserError
 from research.experiment import Experiment
-from research.learner import Learner
+from research.losses import CrossEntropy
 from research.models import (
     CNNConfig,
     LinearConfig,
@@ -33,6 +33,7 @@ from research.parallel.spmd.layout import batch_sharding, place_batch
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Event, Quantile
 from research.privacy.keys import SimulatedKeys
+from research.recipe import BuiltModel, RunPlan, RunStep
 from research.tools.reproduction.network import Convolution, Dense, Network
 from tests.engines import programs_of
 
@@ -43,11 +44,16 @@ LINEAR, ONE = LinearConfig(), MeshConfig(data=1)
 
 
 @cache
-def single_model(model: Any, specification: Specification, mesh: MeshConfig) -> Learner:
+def single_model(model: Any, specification: Specification, mesh: MeshConfig) -> RunStep:
     optimizer = SGD(learning_rate=RATE, schedule="constant", clip=None)
     built_mesh = mesh.build(jax.devices("cpu")[: mesh.named_devices])
     schedule = optimizer.learning_rate_schedule(10)
-    return Learner(model, specification, optimizer.build(10), schedule, built_mesh, seed=3)
+    return RunStep(
+        BuiltModel(model, specification, CrossEntropy(), built_mesh, seed=3),
+        RunPlan(built_mesh),
+        optimizer.build(10),
+        schedule,
+    )
 
 
 def private(

@@ -27,10 +27,10 @@ from research.data.tokenizers.tokenizer import write_tokenizer
 from research.deployment.federation.deployable import deployable
 from research.errors import UserError
 from research.experiment import HuggingFace, LoRA
-from research.learner.evaluation.totals import text_metrics
 from research.models import huggingface
 from research.models.sampling.generation import Sampling
 from research.models.specification import Specification
+from research.recipe.evaluation.totals import text_metrics
 from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.pretrained import with_known_base
 from research.runs.results.sample import sample

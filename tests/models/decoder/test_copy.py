@@ -11,7 +11,6 @@ from flax import nnx
 from research import ComputeConfig, Experiment, MeshConfig, TransformerConfig
 from research.errors import UserError
 from research.experiment import ChatConfig
-from research.learner.rewrites import notes_of
 from research.models import decoder
 from research.models.wrapping.any_module import predicted
 from research.runs.preparation.prepare import without_separator
@@ -84,8 +83,8 @@ def test_chunks_keep_a_change_of_the_head(copied):
 
 def test_plain_attention_in_a_copy_gets_a_kernel(copied):
     def notes(case: Case) -> list[str]:
-        learner = Run(case).engine.single
-        return [note.text for note in notes_of(learner, learner.loss, rows=1)]
+        single = Run(case).engine.single
+        return [note.text for note in single.trace_rewrites(rows=1)]
 
     long = TEXT.with_data(context=1100, batch=1)
     plain = "jax.nn.dot_product_attention(query, key, value, is_causal=True)"

@@ -12,11 +12,12 @@ import pytest
 from flax import nnx
 
 from research.algorithms.synchronous.synchronous import SynchronousEngine
-from research.learner import Learner, TrainState
+from research.losses import CrossEntropy
 from research.models import Specification, TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.parallel.spmd.layout import batch_sharding, place_batch
 from research.parallel.spmd.mesh import MeshConfig
+from research.recipe import BuiltModel, RunPlan, RunStep, TrainState
 from tests.engines import programs_of
 
 BATCH, LENGTH, WIDTH, EXPERTS = 8, 16, 32, 8
@@ -199,8 +200,13 @@ def model_engine(
     size = int(np.prod([mesh.data, mesh.fsdp, mesh.expert, mesh.tensor]))
     built = mesh.build(jax.devices("cpu")[:size])
     optimizer, schedule = optax.adam(rate), optax.constant_schedule(rate)
-    learner = Learner(config, SPECIFICATION, optimizer, schedule, built)
-    return SynchronousEngine(learner)
+    single = RunStep(
+        BuiltModel(config, SPECIFICATION, CrossEntropy(), built),
+        RunPlan(built),
+        optimizer,
+        schedule,
+    )
+    return SynchronousEngine(single)
 
 
 def steps(engine: SynchronousEngine, count: int) -> tuple[TrainState, list[dict[str, float]]]:
@@ -251,7 +257,7 @@ def test_a_step_reports_the_router_and_learns_its_losses(
     initial, (reported,) = steps(engine, 1)
 
     def objective(parameters: Any) -> Any:
-        model = engine.single.structure.merge(parameters, initial.buffers)
+        model = engine.single.built.structure.merge(parameters, initial.buffers)
         return by_definition(config, model, tokens(length=LENGTH + 1))
 
     gradients, metrics = jax.jit(jax.grad(objective, has_aux=True))(initial.parameters)

@@ -14,11 +14,12 @@ import optax
 import pytest
 
 from research.algorithms.synchronous.synchronous import SynchronousEngine
-from research.learner import Learner
+from research.losses import CrossEntropy
 from research.models import Specification, TransformerConfig
 from research.models.experts.routing import capacity_of
 from research.parallel.spmd.layout import batch_sharding
 from research.parallel.spmd.mesh import MeshConfig
+from research.recipe import BuiltModel, RunPlan, RunStep
 from tests.engines import programs_of
 
 # All sizes differ, so that a shape identifies an array.
@@ -37,8 +38,11 @@ CONFIG = TransformerConfig(
 def model_engine(config: TransformerConfig, mesh: MeshConfig) -> SynchronousEngine:
     rate = optax.constant_schedule(0.1)
     specification = Specification((LENGTH,), 50)
-    learner = Learner(config, specification, optax.adam(rate), rate, mesh.build(jax.devices("cpu")))
-    return SynchronousEngine(learner)
+    plan = RunPlan(mesh.build(jax.devices("cpu")))
+    single = RunStep(
+        BuiltModel(config, specification, CrossEntropy(), plan.mesh), plan, optax.adam(rate), rate
+    )
+    return SynchronousEngine(single)
 
 
 @cache

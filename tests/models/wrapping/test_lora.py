@@ -119,10 +119,10 @@ def test_an_algorithm_stores_and_trains_only_adapters(name: str) -> None:
     names = " ".join(jax.tree_util.keystr(path) for path, _ in stored)
     assert "lora_up" in names and "kernel" not in names and "embedding" not in names
 
-    before = jax.device_get(run.engine.single.frozen.values)
+    before = jax.device_get(run.engine.single.built.frozen.values)
     losses = [step.loss for step in run.trace(run.init(), 8)]
     assert min(losses[4:]) < losses[0]
-    after = run.engine.single.frozen.values
+    after = run.engine.single.built.frozen.values
     jax.tree.map(np.testing.assert_array_equal, before, after)
     with jax.set_mesh(run.mesh):
         exported = run.engine.parameters(run.state)

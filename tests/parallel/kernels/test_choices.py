@@ -18,13 +18,13 @@ from flax import nnx
 import research
 from research.errors import RunError, UserError
 from research.hosts.group.log import forget_printed
-from research.learner import rewrites as learner_rewrites
 from research.models.decoder import attention as our_attention
 from research.models.wrapping.any_module import predicted
 from research.parallel.kernels import blockwise_attention, choices, cudnn_attention
 from research.parallel.kernels.attention_trials import AttentionTrial
 from research.parallel.kernels.choices import TARGET, KernelChoices, has_fault
 from research.parallel.rewrites.attention import replacement as rewrite
+from research.recipe import rewrites as recipe_rewrites
 from research.runs.opening import Continued, New, opened
 from research.runs.preparation import kernels
 from research.runs.preparation.prepare import prepare
@@ -121,7 +121,7 @@ def test_a_resumed_run_keeps_its_kernels(monkeypatch, tmp_path, capsys):
         calls.append(operands.query.shape)
         return jax.nn.dot_product_attention(*operands, is_causal=form.band.is_causal)
 
-    for module in (rewrite, kernels, learner_rewrites):
+    for module in (rewrite, kernels, recipe_rewrites):
         monkeypatch.setattr(module, "platform", lambda: "gpu")
     model = research.TransformerConfig(layers=1, width=16, heads=2, dtype="bfloat16")
     experiment = research.Experiment(model, research.TextConfig(context=8, batch=8))

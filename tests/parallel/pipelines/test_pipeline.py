@@ -9,7 +9,7 @@ import numpy as np
 import optax
 import pytest
 
-from research.learner import Learner
+from research.losses import CrossEntropy
 from research.models import Specification, TransformerConfig
 from research.parallel.compiling.flops import flops_by_pass, matrix_flops
 from research.parallel.compiling.hlo import parse
@@ -22,6 +22,7 @@ from research.parallel.pipelines.pipeline import (
 )
 from research.parallel.pipelines.schedules import IN_LOCKSTEP, PipelineConfig, in_lockstep
 from research.parallel.spmd.mesh import MeshConfig
+from research.recipe import BuiltModel, RunPlan, RunStep
 from tests.parallel.pipelines.test_orders import RandomOrder
 
 STAGES, MICROBATCHES = 4, 8
@@ -91,9 +92,13 @@ def compile_gradients(
     specification = Specification((length,), 65)
     rows = jax.ShapeDtypeStruct((2 * microbatches, length), jnp.int32)
     with jax.set_mesh(mesh):
-        learner = Learner(model, specification, optax.sgd(1), None, mesh, 0, microbatches, config)
-        step = jax.jit(lambda p, batch: learner.gradients(p, {}, batch, jax.random.key(0)))
-        parameters = learner.abstract_model.parameters
+        single = RunStep(
+            BuiltModel(model, specification, CrossEntropy(), mesh),
+            RunPlan(mesh, None, microbatches, config),
+            optax.sgd(1),
+        )
+        step = jax.jit(lambda p, batch: single.gradients(p, {}, batch, jax.random.key(0)))
+        parameters = single.abstract_model.parameters
         return step.lower(parameters, {"inputs": rows, "targets": rows}).compile()
 
 

@@ -166,11 +166,11 @@ def test_a_run_derives_rules_and_equals_plain_flax(form, mesh):
     compute, batch = research.ComputeConfig(remat="full"), token_batch()
     setup = setup_of(Built(partial(Network, form)), {"expert": 2} | mesh, compute=compute)
     assert "blocks.*.w.up=expert,None,tensor" in shlex.split(setup.derived)
-    learner = setup.training.engine.single
-    assert "expert" not in specs(learner)["blocks.w.router"]
-    result, plain = step_of(learner, batch), Network(form, nnx.Rngs(0))
+    single = setup.training.engine.single
+    assert "expert" not in specs(single)["blocks.w.router"]
+    result, plain = step_of(single, batch), Network(form, nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
-    assert learner.notes and all(note.is_replaced for note in learner.notes)
+    assert single.notes and all(note.is_replaced for note in single.notes)
 
 
 def test_a_run_without_a_mixture_is_refused():

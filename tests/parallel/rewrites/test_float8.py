@@ -12,17 +12,17 @@ from flax import nnx
 import research
 from research import ComputeConfig, TransformerConfig
 from research.errors import UserError
-from research.learner.findings import unreached
 from research.parallel.compiling.collectives import collectives
 from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.float8 import in_8_bits
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
 from research.parallel.spmd import scaling
+from research.recipe.findings import unreached
 from tests.absent_gpus import on_absent_gpu
 from tests.laws.run import largest_error
 from tests.own_models import gpt
-from tests.own_models.axes import TOKENS, learner_of, step_of, token_batch
+from tests.own_models.axes import TOKENS, run_step_of, step_of, token_batch
 
 FLOAT8 = ComputeConfig(dtype="float8")
 
@@ -77,7 +77,7 @@ def test_only_large_weights_before_the_last_matmul_get_float8():
 def test_a_step_with_remat_on_a_mesh_is_near_that_of_bfloat16():
     model, batch = gpt.GPTConfig(width=128, layers=2, dropout=0.0, dtype=None), token_batch()
     narrow, wide = (
-        learner_of(model, {"fsdp": 2}, blocks="blocks", compute=ComputeConfig(True, "full", dtype))
+        run_step_of(model, {"fsdp": 2}, blocks="blocks", compute=ComputeConfig(True, "full", dtype))
         for dtype in ("float8", "bfloat16")
     )
     assert not [*unreached(narrow)]
@@ -119,7 +119,7 @@ def test_fsdp_gathers_8_bits_of_the_weights_that_only_float8_reads():
 
 @pytest.mark.exhaustive
 def test_a_model_without_large_weights_is_told_so():
-    [sentence] = unreached(learner_of(gpt.GPTConfig(dtype=None), compute=FLOAT8))
+    [sentence] = unreached(run_step_of(gpt.GPTConfig(dtype=None), compute=FLOAT8))
     assert "finds no matmul with large weights" in sentence
 
 
@@ -142,15 +142,15 @@ def test_fsdp_gathers_8_bits_of_our_transformer():
     config = replace(OURS, layers=2, remat="full")
     losses = []
     for axis in ("data", "fsdp"):
-        learner = learner_of(config, {axis: 2})
-        with jax.set_mesh(learner.mesh):
-            arguments = learner.init(), token_batch()
-            compiled = learner.jit(learner.update).lower(*arguments).compile()
+        single = run_step_of(config, {axis: 2})
+        with jax.set_mesh(single.mesh):
+            arguments = single.init(), token_batch()
+            compiled = single.jit(single.update).lower(*arguments).compile()
             _, metrics = compiled(*arguments)
         losses.append([metrics["loss"], metrics["gradient_norm"]])
-    messages = collectives(compiled.as_text(), learner.mesh.shape)
+    messages = collectives(compiled.as_text(), single.mesh.shape)
     sent = sum(each.calls * each.payload for each in messages if each.dtypes == ("u8",))
-    matrices = [x for x in jax.tree.leaves(learner.shards["blocks"]) if x.size >= 2 * 128**2]
+    matrices = [x for x in jax.tree.leaves(single.shards["blocks"]) if x.size >= 2 * 128**2]
     assert sent == 2 * sum(matrix.size for matrix in matrices)  # once in each pass
     np.testing.assert_allclose(*losses, rtol=2**-7)  # devices add their terms with 16 bits
 

@@ -9,18 +9,18 @@ import pytest
 from flax import nnx
 
 from research import ComputeConfig, MeshConfig
-from research.learner.findings import findings
 from research.parallel.jaxprs.rewriting import equations_of, pruned, with_rewrites
 from research.parallel.jaxprs.tracing import known_primitives, make_jaxpr
 from research.parallel.rewrites.experts import sorted_tokens as experts
 from research.parallel.rewrites.experts.sorted_tokens import with_local_experts
+from research.recipe.findings import findings
 from tests.models.experts.test_dropless import use_the_form_for_accelerators
 from tests.own_models.axes import (
     VOCABULARY,
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     step_of,
     token_batch,
 )
@@ -208,12 +208,12 @@ class Network(nnx.Module):
 @pytest.mark.parametrize("mesh", [{"fsdp": 2}, {"stage": 2, "fsdp": 2}], ids=str)
 def test_a_model_with_remat_equals_plain_flax(mesh):
     compute, batch = ComputeConfig(remat="full"), token_batch()
-    learner = learner_of(Built(Network), mesh, blocks="blocks", compute=compute)
-    result, plain = step_of(learner, batch), Network(nnx.Rngs(0))
+    single = run_step_of(Built(Network), mesh, blocks="blocks", compute=compute)
+    result, plain = step_of(single, batch), Network(nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
-    assert "a sort on each device" in findings(learner)["rewritten"]
+    assert "a sort on each device" in findings(single)["rewritten"]
 
 
 def test_the_option_switches_it_off():
-    learner = learner_of(Built(Network), compute=ComputeConfig(local_experts=False))
-    assert not learner.notes
+    single = run_step_of(Built(Network), compute=ComputeConfig(local_experts=False))
+    assert not single.notes

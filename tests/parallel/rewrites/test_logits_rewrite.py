@@ -10,7 +10,6 @@ import pytest
 from flax import nnx
 
 from research import ComputeConfig, MeshConfig, TransformerConfig
-from research.learner.rewrites import notes_of
 from research.losses import CrossEntropy
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
@@ -23,7 +22,7 @@ from tests.own_models.axes import (
     Built,
     assert_same,
     in_plain_flax,
-    learner_of,
+    run_step_of,
     step_of,
     token_batch,
 )
@@ -284,16 +283,18 @@ def test_only_the_logits_of_one_device_count():
 )
 def test_our_loss_on_a_model_of_the_user_runs_in_chunks(mesh):
     batch, compute = token_batch(), ComputeConfig(remat="full", max_logits=100)
-    learner = learner_of(Built(Net), mesh, blocks="blocks", compute=compute)
-    result = step_of(learner, batch)
+    single = run_step_of(Built(Net), mesh, blocks="blocks", compute=compute)
+    result = step_of(single, batch)
     assert_same(result, *in_plain_flax(Net(nnx.Rngs(0)), result.parameters, batch, ("blocks",)))
-    assert "chunks of tokens" in learner.notes[-1].text
+    assert "chunks of tokens" in single.notes[-1].text
 
 
 def test_our_transformer_gets_chunks_with_any_loss():
     class OwnLoss(CrossEntropy):
         pass
 
-    learner = learner_of(TransformerConfig(layers=1, width=8, heads=2, max_logits=100))
-    [note] = notes_of(learner, OwnLoss(), rows=64)
+    single = run_step_of(
+        TransformerConfig(layers=1, width=8, heads=2, max_logits=100), loss=OwnLoss()
+    )
+    [note] = single.trace_rewrites(rows=64)
     assert "chunks of tokens" in note.text

@@ -12,7 +12,7 @@ from research.base.spelling import setting, spelled_as_arguments
 from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.rewrites import order
 from research.parallel.rewrites.attention.masks import constant
-from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch
+from tests.own_models.axes import VOCABULARY, Built, run_step_of, token_batch
 
 PAGE = Path(__file__).parents[3] / "docs" / "combinations.md"
 MARK = "<!-- passes -->\n"
@@ -77,9 +77,9 @@ def test_a_row_reaches_a_run_and_every_kind_of_step(monkeypatch):
         jitted(state, x)
 
     def run():
-        learner = learner_of(Built(lambda rngs: nnx.Embed(VOCABULARY, VOCABULARY, rngs=rngs)))
-        with jax.set_mesh(learner.mesh):
-            learner.jit(learner.update).trace(learner.abstract_state, token_batch())
+        single = run_step_of(Built(lambda rngs: nnx.Embed(VOCABULARY, VOCABULARY, rngs=rngs)))
+        with jax.set_mesh(single.mesh):
+            single.jit(single.update).trace(single.abstract_state, token_batch())
 
     sharded = research.shard(loss, weights, x, mesh={})
     entry_points = [

@@ -27,7 +27,7 @@ from tests.laws.random_steps.lookups import (
     loss_of,
     new_weights,
 )
-from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch
+from tests.own_models.axes import VOCABULARY, Built, run_step_of, token_batch
 
 
 @pytest.fixture(autouse=True)
@@ -178,12 +178,12 @@ class Tagger(nnx.Module):
 @pytest.mark.ci_cases("{'data': 1}")
 @pytest.mark.parametrize("mesh", [{"data": 1}, {"data": 2}, {"fsdp": 2}], ids=str)
 def test_a_run_updates_only_the_read_rows(mesh):
-    learner = learner_of(Built(Tagger), mesh)
-    with jax.set_mesh(learner.mesh):
-        arguments = learner.init(), token_batch(rows=8)
-        step = learner.jit(learner.update)
+    single = run_step_of(Built(Tagger), mesh)
+    with jax.set_mesh(single.mesh):
+        arguments = single.init(), token_batch(rows=8)
+        step = single.jit(single.update)
         assert is_sparse(step.trace(*arguments).jaxpr)
-        found, expected = step(*arguments), jax.jit(learner.update)(*arguments)
+        found, expected = step(*arguments), jax.jit(single.update)(*arguments)
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), found, expected)
 
 
@@ -191,9 +191,9 @@ def test_a_built_in_model_gets_the_pass_too():
     config = research.TransformerConfig(
         width=WIDTH, layers=1, heads=1, vocabulary_size=ROWS, tied_head=False
     )
-    learner = learner_of(config, {"data": 1})
-    with jax.set_mesh(learner.mesh):
-        step = learner.jit(learner.update).trace(learner.abstract_state, token_batch(rows=8))
+    single = run_step_of(config, {"data": 1})
+    with jax.set_mesh(single.mesh):
+        step = single.jit(single.update).trace(single.abstract_state, token_batch(rows=8))
     assert is_sparse(step.jaxpr)
 
 

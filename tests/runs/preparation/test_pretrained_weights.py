@@ -19,10 +19,11 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from research import MeshConfig, PipelineConfig
 from research.errors import UserError
 from research.experiment import Experiment, HuggingFace, LoRA
-from research.learner import Learner
+from research.losses import CrossEntropy
 from research.models.huggingface import export, find_model
 from research.models.huggingface.hub import with_revision
 from research.models.huggingface.tensors import WeightFiles
+from research.recipe import BuiltModel, RunPlan, RunStep
 from research.runs.preparation.initial_weights import pretrained_weights
 from research.runs.preparation.pretrained import with_known_base
 from tests.models.huggingface.test_huggingface import CONFIGS, TEXT, parameters_of, rewrite
@@ -52,8 +53,8 @@ def test_any_sharding_gets_the_exported_parameters(name, tmp_path):
 
     for layout in (in_rounds, lambda tree: tree):
         expected = layout(parameters)
-        learner = SimpleNamespace(to_pipeline_layout=layout)
-        result = pretrained_weights(str(tmp_path), learner, jax.tree.map(abstract, expected))
+        single = SimpleNamespace(to_pipeline_layout=layout)
+        result = pretrained_weights(str(tmp_path), single, jax.tree.map(abstract, expected))
         # Gemma stores scales minus 1, which rounds.
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=2e-7), result, expected)
     export(config, TEXT, result, tmp_path / "again", shard_bytes=20_000)
@@ -65,10 +66,10 @@ def test_any_sharding_gets_the_exported_parameters(name, tmp_path):
 def test_a_stage_reads_the_layers_that_it_stores(tmp_path):
     config = replace(CONFIGS["llama"], layers=7)
     export(config, TEXT, parameters := parameters_of(config), tmp_path)
-    parts = optax.sgd(0.1), None, MeshConfig(data=1, stage=2).build(jax.devices()[:2])
-    settings = {"microbatches": 4, "pipeline": PipelineConfig("zb-v"), "any_order": True}
-    learner = Learner(config, TEXT, *parts, **settings)
-    found = pretrained_weights(str(tmp_path), learner, learner.abstract_state.parameters)
+    mesh = MeshConfig(data=1, stage=2).build(jax.devices()[:2])
+    plan = RunPlan(mesh, microbatches=4, pipeline=PipelineConfig("zb-v"), any_order=True)
+    single = RunStep(BuiltModel(config, TEXT, CrossEntropy(), mesh), plan, optax.sgd(0.1))
+    found = pretrained_weights(str(tmp_path), single, single.abstract_state.parameters)
     for stored, layers in zip(
         *(jax.tree.leaves(x["blocks"]) for x in (found, parameters)), strict=True
     ):
@@ -94,8 +95,8 @@ def test_shards_together_read_each_matrix_once(tmp_path, monkeypatch):
         return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
 
     monkeypatch.setattr(WeightFiles, "read", counted)
-    learner = SimpleNamespace(to_pipeline_layout=lambda tree: tree)
-    pretrained_weights(str(tmp_path), learner, jax.tree.map(abstract, parameters))
+    single = SimpleNamespace(to_pipeline_layout=lambda tree: tree)
+    pretrained_weights(str(tmp_path), single, jax.tree.map(abstract, parameters))
     assert sizes == [24 * 40 // 4] * 3 * 4  # a quarter of the matrix, for 3 layers and 4 shards
 
 

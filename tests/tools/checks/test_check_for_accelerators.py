@@ -16,13 +16,13 @@ from research.data import shapes_only
 from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
 from research.hosts.group.log import forget_printed
-from research.learner.rewrites import rewritten
 from research.models.decoder.attention import Attention
 from research.models.wrapping.any_module import Structure, predicted
 from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.rewrites.attention import replacement as attention_rewrite
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.side_by_side import side_by_side
+from research.recipe.rewrites import rewritten
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.setup import RunSetup
 from research.tools.cli.main import main

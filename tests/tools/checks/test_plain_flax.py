@@ -12,9 +12,8 @@ from flax.training.train_state import TrainState
 
 import research
 from research.checks import CHECKS, Trial
-from research.learner import Learner
-from research.learner.module_loss import ModuleLoss
 from research.parallel.library.checking.differences import first_differing_array
+from research.recipe import RunStep, step
 from research.tools.cli.options import override
 
 UPDATES = CHECKS["two updates equal those of plain Flax"]
@@ -78,14 +77,14 @@ EXPERIMENT = research.Experiment(
 
 @pytest.mark.exhaustive
 def test_a_fault_of_one_percent_that_only_lockstep_has_is_found(monkeypatch, capfd):
-    sound = ModuleLoss.in_parts
+    sound = step.in_parts
 
-    def scaled(loss, *arguments, **options):
-        gradients, others = sound(loss, *arguments, **options)
-        factor = 1.01 if loss.stages and not loss.stages.schedule.skips_idle else 1.0
+    def scaled(model, passes, *arguments, **options):
+        gradients, others = sound(model, passes, *arguments, **options)
+        factor = 1.01 if passes.stages and not passes.stages.schedule.skips_idle else 1.0
         return gradients | {"head": optax.tree.scale(factor, gradients["head"])}, others
 
-    monkeypatch.setattr(ModuleLoss, "in_parts", scaled)
+    monkeypatch.setattr(step, "in_parts", scaled)
     [problem] = UPDATES(Trial(EXPERIMENT.replace({"mesh.stage": 2, "optimizer.clip": None})))
     assert problem.startswith("with stages in lockstep (stage 2), after update 1, head.bias diff")
     assert "equal with stages that skip idle passes (stage 2)" in capfd.readouterr().out
@@ -101,8 +100,8 @@ def second_block_frozen(steps):
 
 @pytest.mark.exhaustive
 def test_a_frozen_block_that_trains_is_named_as_in_the_module(monkeypatch):
-    sound = Learner.fitted
-    monkeypatch.setattr(Learner, "fitted", lambda learner, _: sound(learner, optax.sgd(0.1)))
+    sound = RunStep.fitted
+    monkeypatch.setattr(RunStep, "fitted", lambda single, _: sound(single, optax.sgd(0.1)))
     settings = {"optimizer": second_block_frozen, "compute.remat": "full"}
     [problem] = UPDATES(Trial(EXPERIMENT.replace(settings)))
     assert "blocks.1.bias differs by" in problem and "the right change is 0 " in problem
@@ -110,12 +109,12 @@ def test_a_frozen_block_that_trains_is_named_as_in_the_module(monkeypatch):
 
 @pytest.mark.exhaustive
 def test_statistics_that_are_not_kept_are_found(monkeypatch):
-    sound = Learner.gradients
+    sound = RunStep.gradients
 
-    def forgetful(learner, parameters, buffers, *others):
-        return *sound(learner, parameters, buffers, *others)[:2], buffers
+    def forgetful(single, parameters, buffers, *others):
+        return *sound(single, parameters, buffers, *others)[:2], buffers
 
-    monkeypatch.setattr(Learner, "gradients", forgetful)
+    monkeypatch.setattr(RunStep, "gradients", forgetful)
     [problem] = UPDATES(Trial(EXPERIMENT.replace(model=Model(Noisy, 1), microbatches=1)))
     assert "after update 1, blocks.0.layers.1.mean differs" in problem
 

@@ -37,9 +37,9 @@ from research.base.configuration import (
     PositiveInt,
 )
 from research.base.meanings import STATE, declare
-from research.learner.stack import check_divides
 from research.optimizers import with_learning_rate
 from research.parallel.steps.jit import Jit
+from research.recipe.stack import check_divides
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ class GradientAlgorithm(ParameterServerAlgorithm):
         return GradientWorkers(single, sent, rule, arrivals, may_skip)
 
     def engine(self, setup: Setup) -> GradientWorkers:
-        single = setup.learner()
+        single = setup.run_step()
         return self._workers(single, SentPart.of(single), setup.seed, may_skip=single.skips)
 
     def around(self, step: Jit) -> ServerStep:
@@ -151,7 +151,7 @@ class LocalStepAlgorithm(ParameterServerAlgorithm):
     def engine(self, setup: Setup) -> LocalStepWorkers:
         # The learning rate depends on the step of the run, but a worker only counts its own steps.
         rate = with_learning_rate(setup.optimizer).learning_rate_schedule(setup.steps)
-        single = setup.learner(rate=optax.constant_schedule(1.0))
+        single = setup.run_step(rate=optax.constant_schedule(1.0))
         return self._workers(single, SentPart.of(single), setup.seed, rate)
 
     def around(self, step: Jit) -> ServerStep:

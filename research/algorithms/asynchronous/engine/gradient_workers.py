@@ -32,11 +32,11 @@ from research.algorithms.local_update import LocalUpdate
 from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication.message import Expected, expected_sum
-from research.learner import Batch, Learner, StepMetrics, TrainState
-from research.learner.stack import model_at, stack_copies, stacked_sharding, with_model_at
 from research.losses.objective import at_step
 from research.optimizers import unless_skipped
 from research.parallel.spmd.layout import abstract, bytes_per_device
+from research.recipe import Batch, RunStep, StepMetrics, TrainState
+from research.recipe.stack import model_at, stack_copies, stacked_sharding, with_model_at
 
 KEY_OF_RULE = 2**32 - 1
 """Separates the random key of the rule from those of the rows of a batch, which are fewer."""
@@ -58,7 +58,7 @@ class GradientServerState(NamedTuple):
         return GradientServer(self.parameters, self.optimizer, self.rule)
 
 
-class GradientWorkers[Single: LocalUpdate = Learner](ServerEngine[Single]):
+class GradientWorkers[Single: LocalUpdate = RunStep](ServerEngine[Single]):
     """Workers whose gradients arrive in the order of the `arrivals`."""
 
     def __init__(
@@ -137,7 +137,7 @@ class GradientWorkers[Single: LocalUpdate = Learner](ServerEngine[Single]):
         key = self.single.key(step)
         with at_step(step):
             gradients, sums, buffers = self.single.gradients(parameters, buffers, batch, key)
-        # As in `Learner.apply_update`: without it, XLA's CPU backend computes the update twice.
+        # As in `RunStep.apply_update`: without it, XLA's CPU backend computes the update twice.
         gradients = jax.lax.optimization_barrier(gradients)
         norm, placeholder = optax.tree.norm(gradients), jnp.float32(0)  # the server adds its norms
         metrics = self.single.metrics(step, sums, norm, placeholder)

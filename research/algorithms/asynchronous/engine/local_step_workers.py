@@ -31,11 +31,11 @@ from research.algorithms.local_update import LocalUpdate
 from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication.message import Expected, expected_sum
-from research.learner import Batch, Learner, StepMetrics, TrainState
-from research.learner.stack import model_at, stack_copies, stacked_sharding, with_model_at
-from research.learner.state import NO_HOOKS
 from research.losses.objective import at_step
 from research.parallel.spmd.layout import abstract, bytes_per_device
+from research.recipe import Batch, RunStep, StepMetrics, TrainState
+from research.recipe.stack import model_at, stack_copies, stacked_sharding, with_model_at
+from research.recipe.state import NO_HOOKS
 
 
 class Worker(NamedTuple):
@@ -67,7 +67,7 @@ class LocalStepState(NamedTuple):
         return UpdateServer(self.parameters, self.velocity, self.total)
 
 
-class LocalStepWorkers[Single: LocalUpdate = Learner](ServerEngine[Single]):
+class LocalStepWorkers[Single: LocalUpdate = RunStep](ServerEngine[Single]):
     """Workers that send an update after some local steps."""
 
     model_fields = "parameters", "buffers"

@@ -28,8 +28,8 @@ import optax
 
 from research.algorithms.replicated.diloco import outer_step
 from research.base import Tree
-from research.learner import apply_gradients
-from research.learner.state import Hooks
+from research.recipe import apply_gradients
+from research.recipe.state import Hooks
 
 
 class DelayedGradient(NamedTuple):

@@ -24,8 +24,8 @@ from research.algorithms.engine import Engine, State
 from research.algorithms.local_update import LocalUpdate
 from research.algorithms.sent_part import SentPart
 from research.base import Tree
-from research.learner import Batch, Learner, StepMetrics
 from research.losses.objective import at_step
+from research.recipe import Batch, RunStep, StepMetrics
 
 
 class WorkerStep(NamedTuple):
@@ -37,7 +37,7 @@ class WorkerStep(NamedTuple):
     metrics: StepMetrics
 
 
-class ServerEngine[Single: LocalUpdate = Learner](Engine[Single]):
+class ServerEngine[Single: LocalUpdate = RunStep](Engine[Single]):
     """Workers that take turns by a `timeline`. Evaluations use the server's parameters."""
 
     workers_fetch: bool = True

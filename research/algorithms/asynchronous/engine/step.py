@@ -20,10 +20,10 @@ from research.algorithms.proven_update import (
 from research.algorithms.step_state import Inputs, State, StepCounter
 from research.base import Tree
 from research.errors import UserError
-from research.learner.stack import check_divides
 from research.parallel.local_steps.direction import check_direction
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
+from research.recipe.stack import check_divides
 
 
 class ServerStep(AlgorithmStep):

@@ -53,12 +53,12 @@ from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.sampling.poisson import padded_batch_size
 from research.errors import UserError
 from research.hosts.group.processes import count
-from research.learner.stack import check_divides
 from research.optimizers import SGD, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.jit import Jit
 from research.privacy import Account, StepKeys
 from research.privacy.release import expected_mean
+from research.recipe.stack import check_divides
 
 
 @dataclass(frozen=True)

@@ -45,14 +45,14 @@ from research.communication.collective import DEVICE
 from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
 from research.errors import UserError
-from research.learner import Batch, StepMetrics, Sums
-from research.learner.stack import zeros_of
 from research.parallel.spmd.layout import BatchLayout
 from research.privacy import Account, Budget, Event, Groups, SimulationSeed, StepKeys, accounting
 from research.privacy.accounting import Spent
 from research.privacy.exact_noise import Grid
 from research.privacy.keys import derive
 from research.privacy.noise import KEY, KEY_WORDS, blocks, key_words
+from research.recipe import Batch, StepMetrics, Sums
+from research.recipe.stack import zeros_of
 
 MICROBATCH = 16
 """Number of examples whose gradients are in memory at once."""
@@ -238,7 +238,7 @@ class PrivateClientRound(RoundOfRun):
 
     def __init__(self, algorithm: ExamplePrivacy, setup: Setup):
         super().__init__(algorithm, setup)
-        check_separable(self.single)
+        check_separable(self.single.built)
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         return super().stop_reason(metrics) or self._many_dropped(metrics)
@@ -253,13 +253,13 @@ class PrivateClientRound(RoundOfRun):
     def clipping(self, rows: int) -> Clipping:
         """Returns how the clients of all devices clip a microbatch each, for `excess_influence`.
         Their microbatches have a fixed size, whatever the `rows` of a local batch are."""
-        learner = self.single
+        single = self.single
 
         def on_device(model: tuple[Tree, Tree], batch: Batch, bounds: jax.Array) -> Tree:
             parameters, buffers = model
-            gradient = gradient_of_objective(learner.objective, learner.fixed)
+            gradient = gradient_of_objective(single.objective, single.fixed)
             clip = per_example(gradient, Groups.of(parameters, False), None, "per_example")
-            clipped = clip((learner.gathered(parameters), buffers), batch, bounds)
+            clipped = clip((single.gathered(parameters), buffers), batch, bounds)
             return jax.lax.psum(clipped.gradients, DEVICE)
 
         summed = jax.shard_map(

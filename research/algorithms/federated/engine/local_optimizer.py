@@ -19,9 +19,9 @@ import optax
 
 from research.algorithms.proven_update import is_schedule
 from research.base import Tree
-from research.learner import Learner
 from research.optimizers import Optimizer
 from research.optimizers.optimizer import with_other_numbers
+from research.recipe import RunStep
 
 
 class LocalOptimizer(NamedTuple):
@@ -73,7 +73,7 @@ class LocalOptimizer(NamedTuple):
         return np.append(0, held_after_each_step())[steps]
 
 
-def local_optimizer(optimizer: Optimizer, model: Learner, rounds: int) -> LocalOptimizer:
+def local_optimizer(optimizer: Optimizer, model: RunStep, rounds: int) -> LocalOptimizer:
     """Returns the clients' form of the `optimizer` of a run with this number of `rounds`."""
     # Clients forget their optimizer after each round, so the server keeps the moving average.
     local = replace(optimizer, average_decay=None)
@@ -96,7 +96,7 @@ def local_optimizer(optimizer: Optimizer, model: Learner, rounds: int) -> LocalO
     )
 
 
-def with_inputs(settings: Optimizer, model: Learner, rounds: int) -> optax.GradientTransformation:
+def with_inputs(settings: Optimizer, model: RunStep, rounds: int) -> optax.GradientTransformation:
     """Returns an optimizer whose numbers are inputs of the round, so that a sweep compiles once."""
 
     def update(own: Optimizer) -> Callable[..., Tree]:

@@ -40,8 +40,6 @@ from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.federated.partition import Automatic
 from research.data.source import weighted
 from research.errors import UserError
-from research.learner import Batch, Learner, Sums, TrainState, apply_gradients
-from research.learner.stack import zeros_of
 from research.losses import Totals
 from research.losses.loss import divisor, mean_loss
 from research.optimizers import SGD, Optimizer
@@ -51,6 +49,8 @@ from research.parallel.rewrites.sparse_update import FEWEST_ENTRIES
 from research.parallel.spmd.layout import constrain
 from research.privacy import StepKeys
 from research.privacy.noise import key_words
+from research.recipe import Batch, RunStep, Sums, TrainState, apply_gradients
+from research.recipe.stack import zeros_of
 
 if TYPE_CHECKING:  # mypy takes a field from the first base class, also if another one widens it
     CohortSampling = Sampling
@@ -148,10 +148,10 @@ ChangeGradient = Callable[[Tree, Tree], Tree]
 
 
 class ClientTraining(Protocol):
-    """How a client takes local steps: by a learner in a run, or by a user's own step."""
+    """How a client takes local steps: by a run's step, or by a user's own step."""
 
     @property
-    def model(self) -> Learner: ...
+    def model(self) -> RunStep: ...
 
     @property
     def learning_rate(self) -> jax.Array: ...
@@ -178,7 +178,7 @@ class ClientTraining(Protocol):
 class LocalTraining(NamedTuple):
     """The model and the optimizer that all clients of a run use in a round."""
 
-    model: Learner
+    model: RunStep
     optimizer: optax.GradientTransformation  # its updates still need `learning_rate_factor`
     learning_rate: jax.Array  # [] float32: learning rate of this round
     learning_rate_factor: jax.Array  # [] float32: learning_rate / peak learning rate

@@ -56,20 +56,20 @@ from research.algorithms.local_update import LocalUpdate
 from research.algorithms.sent_part import EVERYTHING
 from research.base import Tree
 from research.communication.collective import DEVICE, SPLIT, Replicas, on_devices
-from research.learner import Batch, Learner, StepMetrics, Sums
-from research.learner.gradient_average import where_fixed
-from research.learner.placed_model import shardings_of
-from research.learner.stack import (
+from research.models.wrapping.own_collectives import without_manual_axes
+from research.parallel.spmd.fsdp import shardings_of
+from research.parallel.spmd.layout import abstract
+from research.parallel.spmd.side_by_side import side_by_side
+from research.parallel.weight_rules.optimizer_sharding import state_shardings
+from research.recipe import Batch, RunStep, StepMetrics, Sums
+from research.recipe.gradient_average import where_fixed
+from research.recipe.stack import (
     stack_copies,
     stacked_sharding,
     with_leading_axis,
     with_model_at,
     zeros_of,
 )
-from research.models.wrapping.own_collectives import without_manual_axes
-from research.parallel.spmd.layout import abstract
-from research.parallel.spmd.side_by_side import side_by_side
-from research.parallel.weight_rules.optimizer_sharding import state_shardings
 
 
 class FederatedState(NamedTuple):
@@ -178,7 +178,7 @@ class ServerModel(LocalUpdate, Protocol):
     ) -> StepMetrics: ...
 
 
-class Round[Single: ServerModel = Learner](Engine[Single]):
+class Round[Single: ServerModel = RunStep](Engine[Single]):
     """The engine of federated learning. A subclass says how its clients take local steps."""
 
     model_fields = "parameters", "buffers"  # the optimizer is the server's own

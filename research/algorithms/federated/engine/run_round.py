@@ -33,7 +33,6 @@ from research.communication.collective import DEVICE, on_devices
 from research.communication.message import Expected, expected_sum
 from research.data import FederatedDataset
 from research.errors import UserError
-from research.learner import Batch, StepMetrics
 from research.losses import Totals
 from research.losses.loss import divisor
 from research.parallel.compiling.collectives import wire_share
@@ -41,6 +40,7 @@ from research.parallel.spmd.layout import bytes_per_device
 from research.privacy import Ledger
 from research.privacy.keys import NOISE
 from research.privacy.noise import KEY
+from research.recipe import Batch, StepMetrics
 
 NOT_FINITE = "clients_not_finite"
 """The metric that tells such clients from absent ones, in a run that has both."""
@@ -60,7 +60,7 @@ class RoundOfRun(Round):
 
     def __init__(self, algorithm: FederatedMethod, setup: Setup):
         """Raises UserError for a model with BatchNorm, if the aggregation is not a plain mean."""
-        single = setup.learner()
+        single = setup.run_step()
         algorithm = algorithm.for_stacks(single.lists)
         data = setup.data
         attack = []

@@ -54,10 +54,10 @@ from research.communication.collective import DEVICE
 from research.data.federated.cohorts import DeviceExamples, given_round
 from research.errors import RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_of_cost
-from research.learner import Batch, StepMetrics
-from research.learner.stack import check_divides
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
+from research.recipe import Batch, StepMetrics
+from research.recipe.stack import check_divides
 
 OF_RUNS = "failure_rate", "stragglers", "attack", "fine_tuning_steps", "local_statistics"
 """The settings for which a run chooses or evaluates the clients itself."""

@@ -21,7 +21,6 @@ from research.algorithms.proven_update import ProvenUpdate, with_schedules_at
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.errors import UserError
-from research.learner import Batch, StepMetrics, Sums, TrainState
 from research.losses import Totals
 from research.models.model import Extras
 from research.parallel.jaxprs.graph import variables
@@ -29,6 +28,7 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.direction import check_direction
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.local_steps.statistics import Kind
+from research.recipe import Batch, StepMetrics, Sums, TrainState
 
 TINY_GRADIENT = 2.0**-20
 """The entries of a gradient that no optimizer clips."""

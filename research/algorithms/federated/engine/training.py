@@ -14,7 +14,8 @@ from research.algorithms.training import Training
 from research.base.configuration import option_name
 from research.data import FederatedDataset, HeldOut, Source
 from research.errors import UserError
-from research.learner.evaluation.totals import (
+from research.parallel.spmd.layout import BatchLayout, batch_sharding
+from research.recipe.evaluation.totals import (
     MAX_LISTED,
     Sums,
     describe_spreads,
@@ -25,7 +26,6 @@ from research.learner.evaluation.totals import (
     sums_by_client,
     sums_of_personal_models,
 )
-from research.parallel.spmd.layout import BatchLayout, batch_sharding
 
 EVALUATION_BATCH_SIZE = 512
 """Number of examples that --run.evaluate-batches counts as one batch, rounded up to a multiple of

@@ -34,9 +34,6 @@ from research.data.privacy_units import UnitExamples
 from research.data.schema import Schema
 from research.data.shapes import ShapesOnly
 from research.errors import UserError
-from research.learner import Learner
-from research.learner.state import without_shardings
-from research.learner.traits import never_updated
 from research.optimizers import Optimizer
 from research.parallel.library.choice.widths import Workload
 from research.parallel.rewrites.offload import Offload
@@ -52,13 +49,16 @@ from research.privacy import (
 )
 from research.privacy.accounting import Spent
 from research.privacy.clipping import MIXED_EXAMPLES
+from research.recipe import BuiltModel, RunStep
+from research.recipe.state import without_shardings
+from research.recipe.traits import never_updated
 
 
 def private_engine(
-    single: Learner, mechanism: Mechanism, microbatches: int, norm_method: NormMethod = "auto"
+    single: RunStep, mechanism: Mechanism, microbatches: int, norm_method: NormMethod = "auto"
 ) -> PrivateEngine:
     """Returns the engine of a run. Raises UserError for models and meshes that mix examples."""
-    check_separable(single)
+    check_separable(single.built)
     if mechanism.exact_summands is not None and norm_method == "ghost":
         raise UserError(
             "--algorithm.exact-noise True rounds the gradient of each example, which "
@@ -70,8 +70,8 @@ def private_engine(
     return PrivateEngine(single, mechanism, microbatches, gradient, norm_method)
 
 
-def _never_updated(single: Learner) -> Tree:
-    """Returns the parameters that the optimizer leaves as they are, like `Learner.fixed`."""
+def _never_updated(single: RunStep) -> Tree:
+    """Returns the parameters that the optimizer leaves as they are, like `RunStep.fixed`."""
     optimizer, state, lists = single.optimizer, single.abstract_state, single.lists
     with suppress(LookupError, ValueError):  # its masks may be written for the stacks
         if lists.stacks:
@@ -83,34 +83,34 @@ def _never_updated(single: Learner) -> Tree:
     return never_updated(optimizer, state)
 
 
-def check_separable(single: Learner) -> None:
+def check_separable(built: BuiltModel) -> None:
     """Raises UserError if the gradient of a single example cannot be computed."""
     # A mean such as that over a batch's tokens is no sum of examples, but is defined for each one.
-    is_mean = isinstance(single.shapes, TreeModule) and single.analysis.independent_examples is None
-    compares_examples = single.loss.compares_examples and not is_mean
-    if single.has_own_objective and compares_examples:
+    is_mean = isinstance(built.shapes, TreeModule) and built.independent_examples is None
+    compares_examples = built.loss.compares_examples and not is_mean
+    if built.has_own_objective and compares_examples:
         raise UserError(
-            f"private training clips the gradient of each example, but {single.loss.name} may "
+            f"private training clips the gradient of each example, but {built.loss.name} may "
             "compare them: state --independent-examples True if it does not"
         )
-    if single.loss.is_unproven and not single.has_own_objective:
+    if built.loss.is_unproven and not built.has_own_objective:
         raise UserError(
-            f"private training computes each example alone, but the loss {single.loss.name} may "
+            f"private training computes each example alone, but the loss {built.loss.name} may "
             "compare them: state --independent-examples True if it does not"
         )
     if compares_examples:
         raise UserError(
-            f"the loss {single.loss.name} compares the examples of a batch, so that clipping does "
+            f"the loss {built.loss.name} compares the examples of a batch, so that clipping does "
             "not bound the effect of a single example: use another --loss"
         )
-    if single.has_batch_statistics and single.has_own_objective:
+    if built.has_batch_statistics and built.has_own_objective:
         raise UserError(
             "the loss changes a state, such as BatchNorm's statistics, which would reveal its "
             "examples without noise: keep that state constant, or use GroupNorm"
         )
-    if single.has_batch_statistics:
+    if built.has_batch_statistics:
         raise UserError(MIXED_EXAMPLES)
-    _check_axes(single.mesh.shape)
+    _check_axes(built.mesh.shape)
 
 
 def _check_axes(sizes: Mapping[str, int]) -> None:
@@ -302,7 +302,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
         rows, microbatches = padded_batch(plan.most, microbatch, setup.mesh)
         training = AuditableTraining(
             setup,
-            private_engine(setup.learner(outside=()), mechanism, microbatches, self.norm_method),
+            private_engine(setup.run_step(outside=()), mechanism, microbatches, self.norm_method),
             lambda: self.batches_of(setup.data, plan.event, rows, microbatches, keys),
             BatchLayout.of(batch_sharding(setup.mesh, rows // microbatches), rows),
             BatchLayout.of(

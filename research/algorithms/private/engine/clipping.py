@@ -24,9 +24,6 @@ from jax.sharding import PartitionSpec as P
 from research.algorithms.local_update import LocalUpdate
 from research.base import Tree
 from research.data.privacy_units import SIZES
-from research.learner import Batch, Sums
-from research.learner.gradient_average import without_gradients
-from research.learner.stack import zeros_of
 from research.losses import Totals
 from research.losses.loss import divisor
 from research.models.model import Extras
@@ -39,6 +36,9 @@ from research.privacy import ClipFactors, Groups, clip_factors
 from research.privacy.exact_noise import Grid
 from research.privacy.factoring import with_factors
 from research.privacy.ghost_clipping import Norms, squared_norms, weighted_sum
+from research.recipe import Batch, Sums
+from research.recipe.gradient_average import without_gradients
+from research.recipe.stack import zeros_of
 
 LEAST_ACCURACY = 0.95
 """Share of its right factor that ghost clipping must be sure to give an example."""
@@ -57,7 +57,7 @@ class ClippedSum(NamedTuple):
 
 
 Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Sums, Tree]]]
-"""`objective(parameters, buffers, batch)`, as `Learner.objective`."""
+"""`objective(parameters, buffers, batch)`, as `RunStep.objective`."""
 
 GradientOfRow = Callable[[tuple[Tree, Tree], Batch], tuple[Tree, Sums]]
 """`gradient((parameters, buffers), batch)`: the gradient and the metrics of a batch of one row."""

@@ -34,11 +34,8 @@ from research.algorithms.private.engine.clipping import (
 )
 from research.algorithms.sensitivity import Clipping
 from research.base import Tree
-from research.learner import Batch, Learner, StepMetrics, Sums, TrainState, num_rows
-from research.learner.learner import OF_THE_UPDATE
-from research.learner.placed_model import shardings_of
-from research.learner.stack import with_leading_axis
 from research.parallel.layer_stacks.paths import NO_LISTS
+from research.parallel.spmd.fsdp import shardings_of
 from research.parallel.spmd.layout import BatchLayout, abstract, batch_sharding, constrain
 from research.privacy import (
     Event,
@@ -56,6 +53,9 @@ from research.privacy import accounting as ledger
 from research.privacy.exact_noise import EXACT_NOISE, CountNoise, Grid
 from research.privacy.keys import DROPOUT, NOISE, derive
 from research.privacy.noise import COUNTS, KEY, KEY_WORDS, key_words
+from research.recipe import Batch, RunStep, StepMetrics, Sums, TrainState, num_rows
+from research.recipe.stack import with_leading_axis
+from research.recipe.step import OF_THE_UPDATE
 
 FOLLOWS_SUM = "follows_sum"
 """The entry of a batch that has this field of the `Secrets`."""
@@ -97,7 +97,7 @@ class Secrets(NamedTuple):
     follows_sum: jax.Array | None  # [] uint32: 1 if the noise also depends on the clipped sum
 
 
-class PrivateEngine[Single: LocalUpdate = Learner](Engine[Single]):
+class PrivateEngine[Single: LocalUpdate = RunStep](Engine[Single]):
     """Updates a `single` model with the noisy mean of its examples' clipped gradients."""
 
     def __init__(

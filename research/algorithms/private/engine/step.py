@@ -53,7 +53,6 @@ from research.data.user_examples import ArrayExamples, digest_of
 from research.errors import BudgetReached, RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.log import inform
 from research.hosts.group.processes import on_process_0
-from research.learner import Batch, Sums
 from research.losses import Totals
 from research.models.model import Extras
 from research.optimizers import SGD
@@ -75,6 +74,7 @@ from research.privacy import (
     accounting,
 )
 from research.privacy.secret_file import load_secret, write_secret
+from research.recipe import Batch, Sums
 from research.run_folder.own_loop import OwnLoop
 
 DIGEST_WORDS = 8

@@ -37,8 +37,6 @@ from research.data import Partition, federate
 from research.data.federated.partition import Division
 from research.data.federated.replica_batches import ReplicaBatches
 from research.errors import UserError
-from research.learner import Learner
-from research.learner.stack import Schedule, check_divides, schedule_for
 from research.models.parameters import without_model
 from research.optimizers import Optimizer, ScheduledOptimizer
 from research.optimizers.groups import with_rate_factors
@@ -47,6 +45,8 @@ from research.optimizers.optimizer import with_other_numbers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.rewrites.offload import Offload
 from research.parallel.steps.jit import Jit
+from research.recipe import RunStep
+from research.recipe.stack import Schedule, check_divides, schedule_for
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class ReplicatedAlgorithm(Algorithm):
         check_divides(count, setup.mesh, "replicas", "--algorithm.replicas")
         devices = setup.mesh.shape["replica"]
         clips = self.clips_before_exchange()
-        single = (_without_clipping(setup) if clips else setup).learner()
+        single = (_without_clipping(setup) if clips else setup).run_step()
         replicas = Replicas(
             devices,
             count // devices,
@@ -217,13 +217,13 @@ class PartitionedTraining(Training):
         return f"Each replica has its own examples, between {min(sizes):,} and {max(sizes):,}."
 
 
-def _described(single: Learner, name: str) -> Parameter:
+def _described(single: RunStep, name: str) -> Parameter:
     # A user's rule may also exchange a tree of its own.
     return single.descriptions.get(name) or without_model(name)
 
 
 def _fitted_optimizer(
-    single: Learner, settings: Optimizer, steps: int
+    single: RunStep, settings: Optimizer, steps: int
 ) -> optax.GradientTransformation:
     """Returns an outer optimizer for `single`, whose numbers are inputs of the step."""
 
@@ -235,7 +235,7 @@ def _fitted_optimizer(
     return single.fitted(optimizer, is_outer=True)
 
 
-def _with_local_clipping(setup: Setup, rule: Rule, single: Learner) -> Rule:
+def _with_local_clipping(setup: Setup, rule: Rule, single: RunStep) -> Rule:
     """Returns a rule that clips before its exchange."""
     optimizer = setup.optimizer
     if not isinstance(optimizer, ScheduledOptimizer) or optimizer.clip is None:

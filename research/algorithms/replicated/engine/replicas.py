@@ -45,17 +45,17 @@ from research.communication import Replicas, StepContext
 from research.communication.collective import DEVICE, LOCAL_REPLICA, on_devices
 from research.communication.message import Expected
 from research.hosts.system.device_memory import fetched
-from research.learner import Batch, Learner, StepMetrics, TrainState
-from research.learner.stack import (
+from research.losses.loss import RESERVED, divisor
+from research.parallel.spmd.layout import abstract, axes_of_dimension
+from research.recipe import Batch, RunStep, StepMetrics, TrainState
+from research.recipe.stack import (
     Schedule,
     map_models,
     replica_at,
     stack_copies,
     stacked_sharding,
 )
-from research.learner.state import Begun, Hooks, OfReplicas, without_shardings
-from research.losses.loss import RESERVED, divisor
-from research.parallel.spmd.layout import abstract, axes_of_dimension
+from research.recipe.state import Begun, Hooks, OfReplicas, without_shardings
 
 LOGGED = (
     *RESERVED,
@@ -227,7 +227,7 @@ class _Exchanges:
         return with_dtypes_of(before, replica)
 
 
-class ReplicaEngine[Single: LocalUpdate = Learner](Engine[Single]):
+class ReplicaEngine[Single: LocalUpdate = RunStep](Engine[Single]):
     """Trains the `replicas` of a `single` model, which exchange by a `rule`.
 
     With `drop`, a replica whose gradient is not finite is left out of the averages, sums and
@@ -355,7 +355,7 @@ class ReplicaEngine[Single: LocalUpdate = Learner](Engine[Single]):
     def _distance_after_update(self) -> Any:
         local = copy(self)
         local.rule = self.rule._replace(on_parameters=unchanged)
-        jit = cast(Learner, self.single).jit
+        jit = cast(RunStep, self.single).jit
         return jit(lambda *inputs: consensus_distance(local.advance(*inputs)[0].parameters))
 
     # For a run ------------------------------------------------------------------------------------

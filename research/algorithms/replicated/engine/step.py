@@ -26,19 +26,19 @@ from research.communication import Replicas
 from research.communication.collective import DEVICE, leaves_by_name
 from research.errors import UserError
 from research.hosts.system.device_memory import fetched
-from research.learner.stack import (
-    Schedule,
-    check_divides,
-    replica_at,
-    schedule_for,
-    stacked_sharding,
-)
 from research.parallel.layer_stacks.find import outer_layers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.losses.trees import names_of
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.steps.jit import Jit
+from research.recipe.stack import (
+    Schedule,
+    check_divides,
+    replica_at,
+    schedule_for,
+    stacked_sharding,
+)
 
 
 class Exchanged(NamedTuple):

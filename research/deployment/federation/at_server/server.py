@@ -57,7 +57,7 @@ from research.deployment.federation.submissions import CANCELLED, FAILED
 from research.errors import BudgetReached, BudgetSpent, Preempted, RunError, UserError, in_one_line
 from research.experiment import Experiment
 from research.hosts.group.log import inform, log, print_summary, warn_of_failure
-from research.learner.evaluation.scores import (
+from research.recipe.evaluation.scores import (
     Targets,
     describe_scores,
     empty_score_sums,

@@ -254,7 +254,7 @@ class DeployedTraining(FederatedTraining):
         # The server calls no model, and a program of the model would load the weights of its base.
         jit = (
             jax.jit
-            if jax.tree.leaves(self.engine.single.frozen.abstract)
+            if jax.tree.leaves(self.engine.single.built.frozen.abstract)
             else self.engine.single.jit
         )
         self._run_server = jit(self.engine.run_server, donate_argnums=0, compiler_options=options)

@@ -79,8 +79,8 @@ from research.deployment.federation.submissions import FIRST, SUBMISSION, store
 from research.errors import Diverged, RunError, UserError, in_one_line
 from research.experiment import MeshConfig
 from research.hosts.group.log import errors_as_warnings, inform, inform_once, log, warn_of_failure
-from research.learner.evaluation.totals import means
 from research.parallel.spmd.mesh import describe
+from research.recipe.evaluation.totals import means
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.risk_records import read_risks, record_risks, report_risks
 from research.runs.preparation.privacy_guarantee import require_guarantee

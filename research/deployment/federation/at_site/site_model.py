@@ -49,10 +49,10 @@ from research.deployment.federation.server_setup import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import inform_once, warn_of_cost
-from research.learner import Batch
-from research.learner.stack import replica_at
 from research.parallel.spmd.compilation import compiler_options
 from research.privacy.keys import KEY_BYTES, NOISE, SimulatedKeys
+from research.recipe import Batch
+from research.recipe.stack import replica_at
 from research.runs.loop.probe import Probe
 from research.runs.preparation.kernels import choose_kernels
 from research.runs.preparation.setup import RunSetup
@@ -145,7 +145,7 @@ class SiteModel:
         training = setup.training
         assert isinstance(training, FederatedTraining)
         engine = SiteRound(algorithm, training.setup)
-        engine.single.frozen.read = training.engine.single.frozen.read  # of the base
+        engine.single.built.frozen.read = training.engine.single.built.frozen.read  # of the base
         self._training = FederatedTraining(algorithm, training.setup, engine)
         self._engine = engine
         # The server has no say in the weight, with which it could single out one update of a sum.
@@ -189,7 +189,7 @@ class SiteModel:
         """Returns the message of a guard of the model that the examples of a round fail."""
         probe = Probe(self._engine)
         with jax.set_mesh(self.mesh):
-            if not probe.learner.traits.has_checks:
+            if not probe.single.built.traits.has_checks:
                 return None
             state = jax.device_put(self._state(question))
             return probe.failed_check(state, self._batch_of(question))

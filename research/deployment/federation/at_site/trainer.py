@@ -35,8 +35,8 @@ from research.deployment.federation.messages import to_arrays, to_tree
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment
-from research.learner import Batch
 from research.losses import Totals
+from research.recipe import Batch
 
 
 class Round(NamedTuple):

@@ -6,45 +6,35 @@ frozen, and lists their gradients again.
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from research.base import Tree
 from research.base.configuration import divisors
-from research.parallel.gradients.engine import Engine, LossCall
+from research.parallel.gradients.engine import Engine, LossCall, Outcome
 from research.parallel.gradients.planned import sharded_as_batch
-from research.parallel.gradients.step import Division, SummedFunction, Weights
-from research.parallel.gradients.ways import Mixing, warn_of_whole_batch, way_of
-from research.parallel.jaxprs.rewriting import Note
+from research.parallel.gradients.step import SummedFunction, Weights
+from research.parallel.gradients.ways import Mixing
 from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.jaxprs.tracing import abstract_value
+from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stacks import (
-    is_below,
     join_at,
     split_at,
     unstack_arrays,
     unstack_by_index,
 )
+from research.parallel.layer_stacks.stored_layout import StoredLayout
 from research.parallel.library.losses.frozen_layers import FrozenLayers
 from research.parallel.library.losses.trees import LAYERS, Nesting
 from research.parallel.library.losses.user_loss import Arguments, Others, UserLoss
 from research.parallel.pipelines.layer_scan import LayerScan
-from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
-from research.parallel.pipelines.stages import Stages
-from research.parallel.rewrites.order import RewriteSettings, types_of_weights
+from research.parallel.rewrites.order import types_of_weights
 from research.parallel.spmd.fsdp import placed_like, whole_parameters
-from research.parallel.spmd.layout import constrain_only, fsdp_axes, num_parts
+from research.parallel.spmd.layout import constrain_only, num_parts
 from research.parallel.spmd.mesh import platform
-
-
-class Outcome(NamedTuple):
-    """The result of a function, and the gradient of each weight (empty after a forward pass)."""
-
-    result: Tree
-    gradients: list[jax.Array]
 
 
 @dataclass(frozen=True)
@@ -56,18 +46,9 @@ class ShardedLoss:
     """The shapes and shardings of the weights."""
     nesting: Nesting
     """The place of each weight in the nested dict that a step takes."""
-    layers: ModelLayers | None
-    """The repeated layers, if they run in a scan or on stages."""
+    engine: Engine
     frozen_layers: Callable[[Others], FrozenLayers]
     """Finds the frozen weights of the layers, such as the base of LoRA, in a call."""
-    division: Division
-    """The number of microbatches, the stage of ZeRO, and the shardings of the gradients."""
-    stages: Stages | None
-    rewrites: RewriteSettings
-    remat: str | None
-    notes: list[Note]
-    """The patterns that the rewrites have replaced or left, in all traces."""
-    mixing: Mixing
     usual_rows: int
     """The size of the batch for which the microbatches were stated or chosen."""
     on_whole_batch: Callable[[], None]
@@ -86,11 +67,12 @@ class ShardedLoss:
         batch = jax.tree.map(sharded_as_batch, batch)
         others = others._replace(rest_of_batch=jax.tree.map(_by_rows, others.rest_of_batch))
         arguments = Arguments(placed_like(weights, self.stored), batch, others)
-        divided = replace(self, division=self._division_for(arguments))
-        return divided._for_batch(arguments.rows)._run(arguments, backward)
+        engine = self._for_batch(arguments.rows)
+        engine = replace(engine, layout=self._layout_for(arguments))
+        return self._run(engine, arguments, backward)
 
-    def _for_batch(self, rows: int) -> "ShardedLoss":
-        """Returns the loss with microbatches that divide these `rows`, and fit the usual memory.
+    def _for_batch(self, rows: int) -> Engine:
+        """Returns the engine with microbatches that divide these `rows`, and fit the usual memory.
 
         Four devices and four microbatches of 2048 examples have 128 on a device at a time:
 
@@ -98,99 +80,86 @@ class ShardedLoss:
             1001 examples    11 microbatches of 91, all of which each device may have to hold
         """
         devices = num_parts("batch")
-        usual = self.division.microbatches
+        usual = self.engine.microbatches
         if rows % (devices * usual) == 0 or usual == 1:
-            return self
+            return self.engine
         on_device = max(self.usual_rows // (devices * usual), 1)
         share = rows if rows % devices else rows // devices
         count = next(count for count in divisors(share) if share // count <= on_device)
-        division = replace(self.division, microbatches=count)
         # A schedule is made for one number of microbatches.
-        return replace(self, division=division, stages=None, mixing=Mixing.NEVER)
+        return replace(self.engine.without_stages(), microbatches=count, mixing=Mixing.NEVER)
 
-    def _division_for(self, arguments: Arguments) -> Division:
-        """Returns the division for the dtypes of a call, which may differ from the example's.
-
-        Stages 1 and 2 of ZeRO gather a weight with 16 bits if the loss would round it anyway.
-        """
+    def _layout_for(self, arguments: Arguments) -> StoredLayout:
+        """Returns the layout for the dtypes of a call, which may differ from the example's."""
         own = jax.eval_shape(self.nesting.stacked, jax.tree.map(abstract_value, arguments.weights))
-        division = self.division.in_dtypes_of(own)
-        if division.zero == 3:
-            return division
-        dtypes = self._dtypes_in_use(arguments)
+        layout = self.engine.layout.in_dtypes_of(own)
+        if layout.zero == 3:
+            return layout
+        return layout.sending(self._dtypes_in_use(arguments), layout.parameters)
 
-        def sent(shard: Tree, stored: Tree, dtype: jnp.dtype) -> jax.ShapeDtypeStruct:
-            return shard.update(dtype=dtype) if fsdp_axes(stored) else shard
-
-        return replace(division, sent=jax.tree.map(sent, division.sent, division.stored, dtypes))
-
-    def _dtypes_in_use(self, arguments: Arguments) -> Tree:
-        """Returns the dtypes in which the loss reads the stacked weights."""
+    def _dtypes_in_use(self, arguments: Arguments) -> dict[Path, jnp.dtype]:
+        """Returns the dtype in which the loss reads each weight."""
         shapes = jax.tree.map(abstract_value, arguments)
-        in_use = types_of_weights(self.rewrites, self.loss, *shapes)
-        by_path = dict(zip(self.nesting.paths, in_use, strict=True))
-        own = jax.eval_shape(self.nesting.stacked, shapes.weights)
-        return self.nesting.stack.common_dtypes(by_path, own)
+        in_use = types_of_weights(self.engine.rewrites, self.loss, *shapes)
+        return dict(zip(self.nesting.paths, in_use, strict=True))
 
-    def _run(self, arguments: Arguments, backward: bool) -> Outcome:
-        paths = enumerate(self.nesting.paths)
-        blocks = frozenset(number for number, path in paths if is_below(path, LAYERS))
-        way = way_of(self.loss, arguments, self.division.microbatches, blocks, self.mixing)
-        stages = self.stages
-        if way.obstacle is not None:
-            warn_of_whole_batch(way.obstacle, has_stages=stages is not None)
-            stages = None
-            if backward:
-                self.on_whole_batch()
+    def _run(self, engine: Engine, arguments: Arguments, backward: bool) -> Outcome:
+        frozen = self.frozen_layers(arguments.others)
+        engine = replace(engine, layout=replace(engine.layout, frozen=frozen.stored))
+        call = self._call(arguments, frozen, engine.layout)
+        engine = engine.divided(call)
+        way = engine.way
+        if way.obstacle is not None and backward:
+            self.on_whole_batch()
         if (
             self.fallback
-            and stages
+            and engine.stages
             and way.proven
-            and not stages.schedule_of_pieces(by_device=way.is_separable, backward=True)
+            and not engine.stages.schedule_of_pieces(by_device=way.is_separable, backward=True)
         ):
             return self.fallback(backward, *arguments)
 
-        result, stacked, direct = self._engine(stages)(self._call(arguments), way, backward)
+        result, stacked = engine(call, backward)
         if not backward:
             return Outcome(result, [])
-        stacked = placed_like(stacked, self.division.shards)
-        gradients = _as_list(self.nesting, stacked, arguments.weights)
-        if direct is not None:
-            gradients = jax.tree.map(jnp.add, gradients, direct)
-        return Outcome(result, gradients)
+        stacked = placed_like(stacked, engine.layout.shards)
+        return Outcome(result, _as_list(self.nesting, stacked, arguments.weights))
 
-    def _engine(self, stages: Stages | None) -> Engine:
-        return Engine(self.division, self.rewrites, self.remat, self.notes, self.layers, stages)
-
-    def _call(self, arguments: Arguments) -> LossCall:
-        frozen = self.frozen_layers(arguments.others)
+    def _call(self, arguments: Arguments, frozen: FrozenLayers, layout: StoredLayout) -> LossCall:
         examples = arguments.batch
         if arguments.rows % num_parts("batch"):
             examples = jax.tree.map(lambda x: constrain_only(x, {0: "batch"}, pads=True), examples)
 
-        def read(listed: Weights) -> tuple[list[jax.Array], Others]:
-            return self.nesting.flattened(listed.trained), frozen.others_with(listed.frozen)
+        def loss(listed: Tree, batch: Tree, others: Others) -> tuple[jax.Array, Tree]:
+            return self.loss(self.nesting.flattened(listed), batch, others)
+
+        def read(listed: Weights) -> tuple[Tree, Others]:
+            return listed.trained, frozen.others_with(listed.frozen)
 
         stored = Weights(
-            trained=placed_like(self.nesting.stacked(arguments.weights), self.division.stored),
+            trained=placed_like(self.nesting.stacked(arguments.weights), layout.parameters),
             frozen=placed_like(frozen.stacked(), frozen.stored),
         )
-        shards = Weights(self.division.shards, frozen.stored)
-        return LossCall(self.loss, examples, stored, shards, read, closed_over=frozen.weights)
+        listed = self.nesting.nested(arguments.weights), arguments.others
+        return LossCall(loss, examples, stored, read, listed, closed_over=frozen.weights)
 
     def changed(self, attempt: Attempt) -> "ShardedLoss":
         """Returns the same loss with another policy of remat, and another number of parts."""
-        layers = self.layers and replace(self.layers, scan=LayerScan(attempt.remat or "auto"))
-        division = replace(self.division, microbatches=attempt.microbatches)
-        fallback = self.fallback and self.fallback.changed(attempt)
-        return replace(
-            self, layers=layers, remat=attempt.remat, division=division, fallback=fallback
+        layers = self.engine.layers
+        engine = replace(
+            self.engine,
+            layers=layers and replace(layers, scan=LayerScan(attempt.remat or "auto")),
+            remat=attempt.remat,
+            microbatches=attempt.microbatches,
         )
+        fallback = self.fallback and self.fallback.changed(attempt)
+        return replace(self, engine=engine, fallback=fallback)
 
     def of_example(self, weights: list[jax.Array], batch: Tree, others: Others) -> Outcome:
         """Returns the outcome for a `batch` that no axis splits, with weights that are whole."""
         frozen = self.frozen_layers(others)
-        has_scan = self.layers is not None and self.stages is None and not frozen.stored
+        engine = self.engine
+        has_scan = engine.layers is not None and engine.stages is None and not frozen.stored
         nesting = self.nesting if has_scan else Nesting.of(None, len(weights))
 
         def function(weights: Weights, batch: Batch) -> Tree:
@@ -200,19 +169,20 @@ class ShardedLoss:
         parameters = nesting.stacked(weights)
         model = SummedFunction(
             function,
-            self.rewrites,
+            engine.rewrites,
             frozen={},
-            notes=self.notes,
+            notes=engine.notes,
             closed_over=frozen.weights,
-            remat=self.remat,
+            remat=engine.remat,
         )
-        if self.layers is not None and has_scan:
+        if engine.layers is not None and has_scan:
             # The `vmap` stores the stacks' gradients for each example, so they keep their 16 bits.
-            layers = replace(self.layers, are_rounded=True)
-            shards = self.division.in_dtypes_of(parameters).shards
+            layers = replace(engine.layers, are_rounded=True)
+            shards = engine.layout.in_dtypes_of(parameters).shards
             model = replace(model, layers=layers, shards=Weights(shards, {}))
             stacks, shared = split_at(parameters, LAYERS)
-            dtypes, _ = split_at(self._dtypes_in_use(Arguments(weights, batch, others)), LAYERS)
+            in_use = self._dtypes_in_use(Arguments(weights, batch, others))
+            dtypes, _ = split_at(nesting.stack.common_dtypes(in_use, parameters), LAYERS)
             parameters = join_at(jax.tree.map(jnp.astype, stacks, dtypes), shared, LAYERS)
         with whole_parameters():
             stacked, result = jax.grad(model.objective, has_aux=True)(parameters, batch)

@@ -135,10 +135,14 @@ class Nesting:
 
     def stacked(self, arrays: Sequence[Tree]) -> Tree:
         """Returns the `arrays`, which may be abstract, as a dict with their layers in stacks."""
-        return self.stack.stacked(nested(dict(zip(self.paths, arrays, strict=True))))
+        return self.stack.stacked(self.nested(arrays))
+
+    def nested(self, arrays: Sequence[Tree]) -> Tree:
+        """Returns the `arrays` as a dict whose layers are not stacked."""
+        return nested(dict(zip(self.paths, arrays, strict=True)))
 
     def flattened(self, tree: Tree) -> list[Tree]:
-        """Returns the list of the arrays in a dict whose layers are not stacked."""
+        """Inverts `nested`."""
         return [reduce(getitem, path, tree) for path in self.paths]
 
     def shared(self, values: Sequence[Tree]) -> list[Tree]:

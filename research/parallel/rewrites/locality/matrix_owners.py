@@ -15,7 +15,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial, reduce
+from functools import partial
 from typing import NamedTuple, cast
 
 import jax
@@ -36,7 +36,13 @@ from research.parallel.jaxprs.rewriting import Atom, equations_of, inlined, with
 from research.parallel.jaxprs.running import bind
 from research.parallel.pipelines.kinds import Form, form_of
 from research.parallel.spmd.layout import axes_of_spec, sharding_of_array
-from research.parallel.weight_rules.optimizer_sharding import moves_to_owners
+from research.parallel.weight_rules.optimizer_sharding import (
+    AT_OWNERS,
+    Move,
+    from_owners,
+    moves_to_owners,
+    to_owners,
+)
 
 Arrays = list[jax.Array]
 Specs = dict[tuple[int, ...], jax.P]
@@ -117,9 +123,14 @@ def _in_program(specs: Specs, program: Jaxpr) -> Jaxpr:
 
 def _in_bodies(specs: Specs, equation: JaxprEqn) -> JaxprEqn:
     """Returns a loop, a call or a condition with owners, as for `MultiSteps` or a scan of steps."""
-    if equation.primitive.name not in (*PLAIN_CALLS, *CONTROL_FLOW):
+    if equation.primitive.name not in (*PLAIN_CALLS, *CONTROL_FLOW) or _has_owners(equation):
         return equation
     return with_bodies(equation, partial(_in_program, specs))
+
+
+def _has_owners(equation: JaxprEqn) -> bool:
+    """Returns whether one of our optimizers has sent the operands to their owners already."""
+    return AT_OWNERS in str(equation.source_info.name_stack)
 
 
 def _as_job(specs: Specs, equation: JaxprEqn) -> _Job | None:
@@ -139,7 +150,9 @@ def _as_job(specs: Specs, equation: JaxprEqn) -> _Job | None:
         return None
     inner = {each.primitive.name for body in bodies for each in equations_of(body)}
     is_sharded = inner & {"sharding_constraint", "shard_map"}  # by our passes, or by the user
-    if is_sharded or jax_internals.mesh_of(equation) != jax.sharding.get_abstract_mesh():
+    if is_sharded or _has_owners(equation):
+        return None
+    if jax_internals.mesh_of(equation) != jax.sharding.get_abstract_mesh():
         return None
     # A single product, or a power iteration, sends less than the way to an owner.
     is_iteration = work_of(equation) > 2 * math.prod(matrices) * min(rows, columns)
@@ -254,22 +267,20 @@ def _padded(stack: jax.Array, length: int) -> jax.Array:
     return jnp.concatenate([stack, copies])
 
 
-def _specs_to_owners(stack: jax.Array, spec: jax.P) -> list[jax.P]:
-    """Returns the shardings of a `stack` of matrices on its way, one all-to-all apart."""
+def _moves(stack: jax.Array, spec: jax.P) -> list[Move]:
+    """Returns the moves of a `stack` of matrices that is split like a weight with this `spec`."""
     layers, *of_matrix = spec
     start = jax.P(layers, *[None] * (stack.ndim - 3), *of_matrix)
     matrix = range(stack.ndim - 2, stack.ndim)
-    moves = moves_to_owners(start, stack.shape, matrix, jax.sharding.get_abstract_mesh().shape)
-    return [start, *(move.after for move in moves)]
+    return moves_to_owners(start, stack.shape, matrix, jax.sharding.get_abstract_mesh().shape)
 
 
 def _to_owners(stack: jax.Array, spec: jax.P) -> jax.Array:
-    return reduce(jax.lax.with_sharding_constraint, _specs_to_owners(stack, spec), stack)
+    return to_owners(stack, _moves(stack, spec))
 
 
 def _from_owners(result: jax.Array, job: _Job) -> jax.Array:
     """Returns a `result` split like the job's matrices, if it has their shape."""
     if result.ndim < 3 or result.shape[-2:] != shape(job.matrices)[-2:]:
         return result
-    specs = reversed(_specs_to_owners(result, job.spec))
-    return reduce(jax.lax.with_sharding_constraint, specs, result)
+    return from_owners(result, _moves(result, job.spec))

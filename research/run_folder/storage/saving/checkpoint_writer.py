@@ -56,7 +56,7 @@ class Attachments(NamedTuple):
     position: str = ""
     """The position in the data, as JSON."""
     orders: Mapping[str, LayerOrder] = {}
-    """The `orders` of the learner whose state is saved."""
+    """The `orders` of the run whose state is saved."""
     segments: Sequence[Segment] | None = None
     """The segments of the run so far (None: the checkpoint names none)."""
 

@@ -1,0 +1,31 @@
+"""The plain step that a run writes for the model, the loss and the optimizer of its experiment.
+
+    model.py    the module and its objective, without any mesh
+    plan.py     the run's statement to the compiler: its layout, its stages and its passes
+    loss.py     the module as a pure loss, which the compiler differentiates
+    step.py     the update, which a family of algorithms takes as it takes a user's step
+
+Start with `RunStep.update`.
+"""
+
+from research.base import Tree
+from research.models.model import num_rows
+from research.recipe.model import BuiltModel, ModelConfig, key_of_model
+from research.recipe.plan import RunPlan
+from research.recipe.state import Batch, StepMetrics, Sums, TrainState
+from research.recipe.step import RunStep, apply_gradients
+
+__all__ = [
+    "Batch",
+    "BuiltModel",
+    "ModelConfig",
+    "RunPlan",
+    "RunStep",
+    "StepMetrics",
+    "Sums",
+    "TrainState",
+    "Tree",
+    "apply_gradients",
+    "key_of_model",
+    "num_rows",
+]
