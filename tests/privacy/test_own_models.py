@@ -206,10 +206,24 @@ def test_random_numbers_of_the_host_are_not_taken_for_mixing():
         research.Stepper(experiment(Model("noise")))
 
 
-def test_a_model_that_mixes_examples_is_not_trained_on_single_ones(monkeypatch):
-    monkeypatch.setitem(IDIOMS, "centered", lambda x: x - x.mean(0))
+MIXING = {
+    "centered": lambda x: x - x.mean(0),
+    "faint": lambda x: x - 1e-4 * x.mean(0),  # too little for a comparison of gradients
+    "rolled": lambda x: x * jax.numpy.roll(x, 1, 0),  # no statistic of the batch shows it
+}
+
+
+@pytest.mark.parametrize("name", MIXING)
+def test_a_model_that_mixes_examples_is_not_trained_on_single_ones(monkeypatch, name):
+    monkeypatch.setitem(IDIOMS, name, MIXING[name])
     with pytest.raises(UserError, match="mixes the examples of a batch at .*test_own_models.py"):
-        research.Stepper(experiment(Model("centered")))
+        research.Stepper(experiment(Model(name)))
+
+
+def test_a_model_whose_examples_no_proof_follows_is_trained(monkeypatch):
+    monkeypatch.setitem(IDIOMS, "listed", lambda x: jax.numpy.stack([row * 2 for row in x]))
+    single = research.Stepper(experiment(Model("listed")))._training.engine.single
+    assert single.built.may_mix(train=True)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from research.hosts.group.log import inform, spinner
 from research.hosts.group.processes import on_process_0
 from research.models.wrapping.any_module import batch_multiple
 from research.parallel.jaxprs.rewriting import place_of
+from research.parallel.local_steps.statistics import Statistics
 from research.privacy.accounting import UNBOUNDED_INFLUENCE
 from research.recipe import RunStep
 from research.run_folder.storage.folder import RunFolder
@@ -38,13 +39,17 @@ def check_influence(setup: RunSetup) -> None:
 
 
 def _mixes_examples(single: RunStep) -> bool:
-    """Returns whether a model certainly mixes its examples. Without a proof that it does not, its
-    gradient must change when two batches exchange examples."""
+    """Returns whether a model certainly mixes its examples. Where no proof keeps them apart, the
+    analysis of private steps must show it, or else two batches that exchange examples."""
     built = single.built
     if batch_multiple(built.shapes) > 1:
         return True
     if not built.may_mix(train=True):
         return False
+    twin = built.traced(built.call, 2 * built.rows)
+    outputs = Statistics(built.trace(True).program, twin.program, growth=2).outputs
+    if any(output.mixed_at for output in outputs):
+        return True
     with jax.set_mesh(single.mesh):
         return change_by_exchange(single, random_batches(built.specification)) > ROUNDING
 

@@ -56,13 +56,12 @@ from research.hosts.group.processes import on_process_0
 from research.losses import Totals
 from research.models.model import Extras
 from research.optimizers import SGD
-from research.parallel.jaxprs.rewriting import Note, place_of, with_rewrites
-from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
+from research.parallel.gradients.step import SummedFunction, Weights
+from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.library.choice.widths import mean_microbatches
 from research.parallel.library.settings import Settings
 from research.parallel.local_steps.local_step import LocalStep
-from research.parallel.pipelines.recomputation import Remat, with_remat
-from research.parallel.rewrites.order import RewriteSettings, call_with_passes, rewrites_for
+from research.parallel.rewrites.order import RewriteSettings, call_with_passes
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.gradient import Differentiate, Objective, by_jax
 from research.parallel.steps.jit import Jit
@@ -436,17 +435,14 @@ def _gradient_of_example(
     weights, (state, shared) = model
     arrays = single.arrays_of(state._replace(parameters=weights), with_views=False)
     example = {number: batch[str(number)] for number in local.batch_axes}
-    policy = REMAT_POLICIES.get(first_policy(settings.remat))
 
     def stop_at_loss(objective: Objective, weights: Tree, usual: Differentiate) -> NoReturn:
-        def without_aux(weights: Tree) -> tuple[jax.Array, None]:
-            notes = list[Note]()
-            rewrites = rewrites_for(settings.rewrites, notes)
-            loss = with_rewrites(lambda: objective(weights)[0], weights, rewrites, notes)
-            if policy is None:
-                return loss(), None
-            return with_remat(loss, example, Remat(policy, ends_loss=True)), None
+        def of_example(weights: Weights, rows: Batch) -> tuple[jax.Array, None]:
+            loss, _ = objective(weights.trained)
+            return loss, None
 
+        model = SummedFunction(of_example, settings.rewrites, frozen={}, remat=settings.remat)
+        without_aux = partial(model, batch=example)
         guards = RewriteSettings(is_mixed=settings.dtype is not None)
         (loss, _), gradients = call_with_passes(guards, partial(by_jax, without_aux, weights))
         gradients = local.from_cut(gradients, [*map(jnp.zeros_like, arrays)], weights)
