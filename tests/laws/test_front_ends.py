@@ -183,6 +183,28 @@ def test_the_law_catches_a_front_end_that_ignores_annotations(monkeypatch):
         assert_alike(run, library)
 
 
+def all_to_alls_of_a_run(optimizer):
+    """Returns the bytes of the messages that take matrices to their owners and back."""
+    settings = {"mesh.data": 1, "mesh.fsdp": 2}
+    model = Drawn(WIDTH, 2, has_attention=False, is_gated=False, is_tied=True, is_scanned=True)
+    setup = research.prepare(experiment_of(model, optimizer=optimizer).replace(settings))
+    with jax.set_mesh(setup.mesh):
+        messages = collectives(setup.training.lower().compile().as_text(), setup.mesh.shape)
+    return sum(message.total for message in messages if message.kind == "all-to-all")
+
+
+def optax_muon(rate):
+    dimensions = research.optimizers.matrix_dimensions
+    return optax.contrib.muon(rate, muon_weight_dimension_numbers=dimensions)
+
+
+@pytest.mark.parametrize("optimizer", [optax_muon, research.optimizers.Muon()], ids=["pass", "own"])
+def test_a_run_sends_the_matrices_of_any_muon_to_their_owners_once(optimizer):
+    of_shards = 4 * 2 * 2 * 4 * WIDTH**2 / 2  # float32, 2 layers of 2 matrices, on 2 devices
+    # Half of a device's shard goes to the other device, and as much comes back.
+    assert all_to_alls_of_a_run(optimizer) - all_to_alls_of_a_run(optax.adam) == of_shards
+
+
 # Random models, with nothing stated but the plan --------------------------------------------------
 
 

@@ -19,8 +19,7 @@ from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.memory_budget import planned_bytes
 from research.parallel.layer_stacks.remat import ByLayer, check_two_policies
-from research.parallel.library import chosen
-from research.parallel.library.choice import timing
+from research.parallel.library.choice import deciding, timing
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Plan
@@ -260,7 +259,7 @@ def test_the_fastest_plan_on_the_clock_wins_and_is_stored(
 ):
     use_devices(2)
     monkeypatch.setenv("RESEARCH_CACHE", str(tmp_path))
-    monkeypatch.setattr(chosen, "TIMED", 2)
+    monkeypatch.setattr(deciding, "TIMED", 2)
     monkeypatch.setattr(timing, "MOST_STEPS", 1)
     monkeypatch.setattr(timing, "MAX_SECONDS", 1000)  # the favorite seems to take 100 in each round
     weights, x = blocks(new, 8, 16, 1), new(8, 8)
@@ -286,9 +285,28 @@ def test_the_fastest_plan_on_the_clock_wins_and_is_stored(
 # What the counts see ------------------------------------------------------------------------------
 
 
-def choice_on_h100s(function, weights, batch, *others, devices=8):
-    sharded = research.shard(function, weights, batch, *others, mesh={})
+def choice_on_h100s(function, weights, batch, *others, devices=8, **options):
+    sharded = research.shard(function, weights, batch, *others, mesh={}, **options)
     return Choice(sharded._problem_on(DEVICE), Machine.absent(GPUS["h100"], devices))
+
+
+def test_the_choice_counts_a_kernel_for_attention_that_a_pass_rounds():
+    arguments = attention_loss, blocks(floats, 256, 256), floats(8, 1024, 256)
+    assert choice_on_h100s(*arguments).counts.lacks_fused_kernel
+    assert not choice_on_h100s(*arguments, bfloat16_attention=True).counts.lacks_fused_kernel
+
+
+@pytest.mark.parametrize("options", [{"max_logits": None}, {"kernels": False}])
+def test_the_choice_counts_all_logits_if_no_pass_takes_them_in_chunks(options):
+    def head_loss(head, x):
+        return -jax.nn.log_softmax(x @ head)[..., 0].mean()
+
+    def activation_bytes(**options):
+        choice = choice_on_h100s(head_loss, floats(8, 2**17), floats(8, 2**16, 8), **options)
+        return choice.formulas.estimate(Plan(data=8)).activation_bytes
+
+    of_logits = 4 * 2**16 * 2**17  # a device has one row
+    assert activation_bytes(**options) >= of_logits
 
 
 def test_a_large_table_is_not_gathered():

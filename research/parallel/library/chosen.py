@@ -4,7 +4,7 @@ import hashlib
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 
 import jax
@@ -17,6 +17,7 @@ from research.parallel.compiling.memory_budget import Limit
 from research.parallel.gradients.planned import ALONE
 from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.library.choice.choosing import Choice, Problem
+from research.parallel.library.choice.deciding import Trials, decide, time_plans
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import OFFLOADS, Plan
 from research.parallel.library.choice.ranking import Estimate
@@ -24,9 +25,7 @@ from research.parallel.library.choice.timing import (
     TIMED,
     Start,
     Times,
-    describe_times,
     remembered,
-    time_steps,
 )
 from research.parallel.library.losses.trees import ARRAYS
 from research.parallel.library.meshes import as_mesh
@@ -59,21 +58,21 @@ def with_chosen_plan(
     devices = devices[: choice.machine.size]
     estimates = {estimate.plan: estimate for estimate in choice.ranking}
 
+    @cache
     def build(plan: Plan) -> Sharded:
         return with_plan(problem, plan, devices, _limit(problem, choice, estimates[plan]))
 
+    trials = Trials(str, build, partial(_start, problem, choice, devices, timed_batch))
     times: Times = {}
+    is_new = True
     if timed_batch is not None:
-        measure = partial(_times, problem, choice, devices, timed_batch)
-        times, is_new = remembered(_question(problem, choice), measure)
-    if times and next(iter(times)) in estimates:
-        best = next(iter(times))
-        sharded = build(best)
-        reason = describe_times(times) + ("" if is_new else ", as stored by an earlier start")
-    else:
-        estimate, sharded = next(choice.built(build))
-        best = estimate.plan
-        reason = choice.reason_for(estimate)
+        times, is_new = remembered(_question(problem, choice), partial(time_plans, choice, trials))
+    decision = decide(choice, trials, times)
+    assert decision is not None, "every plan that can be built fits at first"
+    best, reason = decision
+    if not is_new and best in times:
+        reason += ", as stored by an earlier start"
+    sharded = build(best)
     log(f"{_caller(problem)} chose {best} for {choice.machine}: {reason}")
     stored.put(question, sharded._rows, best._asdict())
     return sharded
@@ -197,28 +196,22 @@ def _limit(problem: Problem, choice: Choice, first: Estimate) -> Limit | None:
     return Limit(machine.memory_gb, attempts, chosen_for=machine.size, first_fix=choice.first_fix)
 
 
-def _times(problem: Problem, choice: Choice, devices: Sequence[jax.Device], batch: Tree) -> Times:
-    """Returns the times of the best few plans whose compiled steps fit."""
+def _start(
+    problem: Problem, choice: Choice, devices: Sequence[jax.Device], batch: Tree, plan: Plan
+) -> Start | None:
+    """Returns the start of a step with this `plan`, unless its compiled step does not fit."""
     memory_gb = choice.machine.memory_gb
-
-    def build(plan: Plan) -> TrialStep:
-        log(f"{_caller(problem)} compiles {plan}, as one of at most {TIMED} plans to time")
-        attempts = [Attempt(plan.remat, plan.microbatches)]
-        limit = None if memory_gb is None else Limit(memory_gb, lambda: attempts)
-        with silenced():  # the warnings of the fastest plan come when it is built for the user
-            return TrialStep(problem, with_plan(problem, plan, devices, limit))
-
-    starts: dict[Plan, Start] = {}
-    for estimate, trial in choice.built(build, choice.shortlist(TIMED)):
-        try:
-            with silenced():
-                trial.start(batch)()
-        except UserError as error:
-            log(f"{estimate.plan} is not timed: {error}")
-        else:
-            starts[estimate.plan] = partial(trial.start, batch)
-    with silenced():
-        return time_steps(starts)
+    attempts = [Attempt(plan.remat, plan.microbatches)]
+    limit = None if memory_gb is None else Limit(memory_gb, lambda: attempts)
+    with silenced():  # the warnings of the fastest plan come when it is built for the user
+        trial = TrialStep(problem, with_plan(problem, plan, devices, limit))
+    try:
+        with silenced():
+            trial.start(batch)()
+    except UserError as error:
+        log(f"{plan} is not timed: {error}")
+        return None
+    return partial(trial.start, batch)
 
 
 def _question(problem: Problem, choice: Choice) -> list[object]:

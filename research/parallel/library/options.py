@@ -27,7 +27,7 @@ from research.parallel.library.sharded import Sharded
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.offload import OFFLOADED, Offload
-from research.parallel.rewrites.order import PassOptions
+from research.parallel.rewrites.order import PassOptions, cost_effects_of
 from research.parallel.spmd.layout import Axes, zero_stage
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
@@ -147,12 +147,14 @@ class Options(PassOptions):
             needs_all_devices="data" in example.axes,
             may_take_fewer=example.is_whole_work,
         )
+        settings = self.settings_on(as_mesh({}, [device]))
         return Problem(
             loss=example.user_loss(),
             parameters=example.parameters,
             batch=example.batch,
             others=example.others,
-            settings=self.settings_on(as_mesh({}, [device])),
+            settings=settings,
+            effects=cost_effects_of(settings.rewrites),
             values=values,
             optimizer=self.optimizer,
             state_factor=example.state_factor,

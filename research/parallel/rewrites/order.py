@@ -1,9 +1,11 @@
 """The table of all passes, and the function that applies them to a step of any entry point.
 
-A row says at which stage its pass runs, and what it needs. A front end only states the facts about
-its program, as `RewriteSettings`. docs/combinations.md shows this table.
+A row says at which stage its pass runs, what it needs, and what it changes in the cost of a plan. A
+front end only states the facts about its program, as `RewriteSettings`. docs/combinations.md shows
+this table.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from enum import Enum, auto
@@ -117,6 +119,20 @@ class Need(NamedTuple):
     """The option that decides it, in both spellings."""
 
 
+class CostEffects(NamedTuple):
+    """What the passes change in the cost of a loss. The choice of a plan reads it.
+
+    It sees neither a batch nor an update, so it leaves out skipped padding and sparse rows.
+    """
+
+    rounds_matmuls: bool = False
+    fuses_attention: bool = False
+    """Whether attention with 16 bits can get a kernel that stores no scores."""
+    rounds_attention: bool = False
+    most_logits: float = math.inf
+    """Number of logits that a device holds at once."""
+
+
 class Pass(NamedTuple):
     """A row of the table."""
 
@@ -129,6 +145,8 @@ class Pass(NamedTuple):
     """Returns the whole program after a pass of `Stage.STEP`."""
     option: str = ""
     """The path of its own option in an experiment. A step has the last name as a keyword."""
+    effect: Callable[[RewriteSettings, CostEffects], CostEffects] | None = None
+    """Returns the effects of the passes before it, with its own."""
 
     def applies(self, settings: RewriteSettings) -> bool:
         return all(need.holds(settings) for need in self.needs)
@@ -215,9 +233,24 @@ PASSES: tuple[Pass, ...] = (
     PADDING,
     Pass("refs in checkpoints", Stage.LOSS, [KERNELS], lambda *_: checkpoint_without_refs),
     # Precision comes before the kernels, because their choice depends on the dtypes.
-    Pass("matmuls in bfloat16", Stage.LOSS, [BFLOAT16], lambda _, notes: in_bfloat16(notes)),
+    Pass(
+        "matmuls in bfloat16",
+        Stage.LOSS,
+        [BFLOAT16],
+        lambda _, notes: in_bfloat16(notes),
+        effect=lambda _, effects: effects._replace(rounds_matmuls=True),
+    ),
     Pass("matmuls in float8", Stage.LOSS, [FLOAT8], lambda _, notes: in_float8(notes)),
-    Pass("attention", Stage.LOSS, [ATTENTION], _attention, option="compute.bfloat16_attention"),
+    Pass(
+        "attention",
+        Stage.LOSS,
+        [ATTENTION],
+        _attention,
+        option="compute.bfloat16_attention",
+        effect=lambda s, effects: effects._replace(
+            fuses_attention=True, rounds_attention=s.options.bfloat16_attention
+        ),
+    ),
     Pass("sorted experts", Stage.LOSS, [EXPERTS], lambda _, notes: with_local_experts(notes)),
     Pass(
         "one-hot experts",
@@ -231,6 +264,7 @@ PASSES: tuple[Pass, ...] = (
         Stage.LOSS,
         [LOGITS, Need("no layers on stages", lambda s: not s.chunks_after_cut)],
         lambda s, notes: _head(partial(find_head, has_remat=s.has_remat), s, notes),
+        effect=lambda s, effects: effects._replace(most_logits=s.max_logits or math.inf),
     ),
     Pass(
         "sharded embeddings",
@@ -293,6 +327,15 @@ def check_options(settings: RewriteSettings) -> None:
         name = row.option.rpartition(".")[2]
         if getattr(settings.options, name, None) != getattr(PassOptions(), name, None):
             row.check_option(settings)
+
+
+def cost_effects_of(settings: RewriteSettings) -> CostEffects:
+    """Returns the effects of all passes that apply."""
+    effects = CostEffects()
+    for row in PASSES:
+        if row.effect and row.applies(settings):
+            effects = row.effect(settings, effects)
+    return effects
 
 
 def rewrites_for(

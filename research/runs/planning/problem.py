@@ -28,7 +28,7 @@ from research.models.parameters import parameter_shardings
 from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module
-from research.models.wrapping.compute import shares_settings
+from research.models.wrapping.compute import compute_of, shares_settings
 from research.models.wrapping.lora import AdaptedModel
 from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Inputs, trace_of
@@ -38,7 +38,7 @@ from research.parallel.library.choice.plans import OFFLOADS, REMATS, Open, Plan
 from research.parallel.library.losses.user_loss import UserLoss
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
-from research.parallel.rewrites.order import PassOptions
+from research.parallel.rewrites.order import PassOptions, cost_effects_of
 from research.parallel.spmd.mesh import AXES
 from research.recipe import Batch
 from research.recipe.objectives import totals_of
@@ -97,6 +97,9 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         memory_gb=experiment.compute.memory_gb,
         network=experiment.sharding.network,
     )
+    # Unlike `kernels=False`, a run can switch off attention alone.
+    max_logits = (compute_of(module) if structure.is_model else experiment.compute).max_logits
+    effects = cost_effects_of(settings.rewrites._replace(max_logits=max_logits))
     parameters, frozen, buffers, batch, step = trace.inputs
     allows = cache(partial(_allows, module, specification))
     return Problem(
@@ -105,6 +108,7 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         batch,
         others=(frozen, buffers, step),
         settings=settings,
+        effects=effects,
         values=_open_values(experiment)._replace(rows=math.gcd(*sizes), allows=allows),
         optimizer=None,
         state_factor=_state_factor(experiment),

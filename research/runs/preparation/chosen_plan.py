@@ -15,16 +15,17 @@ from jax.sharding import Mesh
 from research.algorithms import Synchronous
 from research.base import Tree
 from research.data import Dataset
+from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import log
 from research.hosts.launcher.supervision import is_elastic
 from research.parallel.compiling.memory_budget import Need, fits_no_plan
 from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.library.choice.choosing import Choice
+from research.parallel.library.choice.deciding import Trials, decide, time_plans
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Plan
-from research.parallel.library.choice.ranking import Estimate
-from research.parallel.library.choice.timing import TIMED, describe_times, time_steps
+from research.parallel.library.choice.timing import Start
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.runs.planning.problem import (
     defaults_of,
@@ -110,14 +111,12 @@ def setup_with_chosen_plan(
     if earlier and search.fits(earlier, tolerance_gb):
         return search.setup(earlier)
 
-    times = search.times() if stated.sharding.plan == "timed" and may_time else {}
-    if times:
-        plan = next(iter(times))
-        reason = describe_times(times)
-    else:
-        estimate = search.first_that_fits()
-        plan = estimate.plan
-        reason = choice.reason_for(estimate)
+    trials = Trials(search.options, search.setup, search.start, search.fits)
+    is_timed = stated.sharding.plan == "timed" and may_time
+    decision = decide(choice, trials, time_plans(choice, trials) if is_timed else {})
+    if decision is None:
+        raise search.error_of_memory()
+    plan, reason = decision
     log(f"the run chose {search.options(plan)} for {choice.machine}: {reason}")
     return search.setup(plan)
 
@@ -167,30 +166,20 @@ class _Search:
         need = self._needs[plan]
         return need.refusal is None and need.gb <= memory_gb + tolerance_gb
 
-    def first_that_fits(self) -> Estimate:
-        choice = self._choice
-        for estimate, _ in choice.built(self.setup, choice.ever_smaller()):
-            if self.fits(estimate.plan):
-                return estimate
-            log(f"the compiled step needs too much memory with {self.options(estimate.plan)}")
-        machine = choice.machine
+    def error_of_memory(self) -> UserError:
+        """Returns the error for a step of which no tried plan `fits`."""
+        machine = self._choice.machine
         assert machine.memory_gb is not None
         least = Need.least(self._needs.values())
-        raise fits_no_plan(least, machine.memory_gb, machine.size, choice.first_fix)
+        return fits_no_plan(least, machine.memory_gb, machine.size, self._choice.first_fix)
 
-    def times(self) -> dict[Plan, float]:
-        """Returns the times of the best few plans that fit."""
-
-        def build(plan: Plan) -> RunSetup:
-            log(f"compiling {self.options(plan)}, as one of at most {TIMED} plans to time")
-            setup = self.setup(plan)
-            if self.fits(plan):
-                start_trial(setup)
-            return setup
-
-        built = self._choice.built(build, self._choice.shortlist(TIMED))
-        plans = [estimate.plan for estimate, _ in built if self.fits(estimate.plan)]
-        return time_steps({plan: partial(start_trial, self.setup(plan)) for plan in plans})
+    def start(self, plan: Plan) -> Start | None:
+        """Returns the start of a step with this `plan`, if it fits."""
+        setup = self.setup(plan)
+        if not self.fits(plan):
+            return None
+        start_trial(setup)  # it may still be refused
+        return partial(start_trial, setup)
 
 
 def start_trial(setup: RunSetup) -> Callable[[], object]:

@@ -34,6 +34,7 @@ from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.offload import Offload
+from research.parallel.rewrites.order import CostEffects
 
 ADAM_STATE = 2
 """Bytes of Adam's state for each byte of the weights."""
@@ -64,6 +65,7 @@ class Problem(NamedTuple):
     others: tuple[Tree, ...]
     settings: Settings
     """The settings on a mesh of one device."""
+    effects: CostEffects
     values: Open
     optimizer: Optimizer | None
     state_factor: float = ADAM_STATE
@@ -107,7 +109,7 @@ class Choice:
             stated = replace(machine.hardware, network=gigabits * 1e9 / 8)
             machine = machine._replace(hardware=stated)
         self._hardware = machine.hardware
-        self.counts = self._counts(rounds=settings.dtype is not None)
+        self.counts = self._counts(problem.effects)
         self._state_factor = self._size_of_state()
         self.formulas = self._formulas(self.counts)
         self.machine = machine._replace(
@@ -122,13 +124,13 @@ class Choice:
         """The reason why the loss cannot have a plan, nor others of its kind."""
         self._check_state()
 
-    def _counts(self, rounds: bool) -> Counts:
+    def _counts(self, effects: CostEffects) -> Counts:
         return Counts(
             self._weights,
             rows=self._example.rows,
             has_flat_names=self._problem.loss.has_flat_names,
-            rounds=rounds,
-            kernels_of=self._hardware if self._problem.settings.kernels else None,
+            effects=effects,
+            hardware=self._hardware,
         )
 
     def _formulas(
@@ -521,7 +523,9 @@ class Choice:
         """Returns a sentence if bfloat16 would make a step clearly faster."""
         if self._hardware.is_cpu or not self._hardware.has_bfloat16 or self.counts.is_narrow:
             return ""
-        formulas = self._formulas(self._counts(rounds=True))
+        formulas = self._formulas(
+            self._counts(self.counts.cost_effects._replace(rounds_matmuls=True))
+        )
         gain = chosen.seconds / formulas.estimate(chosen.plan).seconds
         if gain < WORTH_A_HINT:
             return ""

@@ -19,6 +19,7 @@ from research.parallel.kernels.attention_choice import suits_fused_kernel
 from research.parallel.layer_stacks.find import Repeated, outer_layers
 from research.parallel.library.choice.matmuls import Matmul, matmuls_of
 from research.parallel.library.placing.frozen_weights import Leaf, Weights
+from research.parallel.rewrites.order import CostEffects
 from research.parallel.spmd.tables import Lookups, lookups_in
 from research.parallel.weight_rules.derived_rules import (
     TensorSplit,
@@ -97,18 +98,19 @@ class Counts:
         weights: Weights,
         rows: int,
         has_flat_names: bool,
-        rounds: bool,
-        kernels_of: Hardware | None,
+        effects: CostEffects,
+        hardware: Hardware,
     ):
-        """With `rounds`, the matmuls will get 16 bits. Attention will get the fused `kernels_of`
-        this hardware (None: it gets none)."""
+        """The passes will have these `effects`, on this kind of `hardware`."""
         program = weights.jaxpr
         self._program = program
-        self._kernels_of = kernels_of
+        self.cost_effects = effects
+        self._hardware = hardware
         self.rows = rows
         self.has_effects = bool(program.effects)
         self.weights = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in weights.leaves]
         self.num_trained = len(weights.trained)
+        rounds = effects.rounds_matmuls
         self.matmuls = [*matmuls_of(program, self.num_trained, len(self.weights), rounds)]
         paths = [leaf.path for leaf in weights.leaves]
         self.lists: list[Repeated] = outer_layers(paths, program, has_flat_names)
@@ -148,9 +150,10 @@ class Counts:
         form = matmul.attention
         if form is None:
             return matmul.is_attention
-        if self._kernels_of is None or not matmul.is_narrow:
+        is_narrow = matmul.is_narrow or self.cost_effects.rounds_attention
+        if not (self.cost_effects.fuses_attention and is_narrow):
             return False
-        return suits_fused_kernel(self._kernels_of, form.width, form.has_cap)
+        return suits_fused_kernel(self._hardware, form.width, form.has_cap)
 
     @property
     def lacks_fused_kernel(self) -> bool:

@@ -22,7 +22,7 @@ from research.parallel.library.choice.counts import Activations, Counts, Flops
 from research.parallel.library.choice.links import Links, Message
 from research.parallel.library.choice.plans import Plan
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.rewrites.logits import COPIES_OF_LOGITS, MAX_LOGITS
+from research.parallel.rewrites.logits import COPIES_OF_LOGITS
 from research.parallel.spmd.mesh import AXES
 from research.parallel.spmd.tables import Lookups, RowMessages, row_messages
 
@@ -453,7 +453,9 @@ class Formulas:
         of_block = of_blocks / counts.num_blocks / plan.microbatches
         logits = counts.logits * self._token_share(plan) / plan.tensor / plan.microbatches
         total += self._whole(plan.context).bytes / plan.parts_of_batch / plan.microbatches
-        total += max(of_block, COPIES_OF_LOGITS * 2 * min(logits, 2 * MAX_LOGITS))
+        total += max(
+            of_block, COPIES_OF_LOGITS * 2 * min(logits, 2 * counts.cost_effects.most_logits)
+        )
 
         sent = weights.trained.sent + weights.frozen.sent
         if plan.shards > 1 and plan.zero == 3:
