@@ -309,8 +309,11 @@ class OpenRun(Recorder):
             self._keep_as_final()
         self.on_checkpoint()
         position = self.position() if self.position else ""
-        attachments = Attachments(position, self.orders, self._segments)
+        attachments = Attachments(position, self.orders, self._segments, self._has_frozen_weights())
         self.checkpoints.save(self.step, self.state, attachments, self.check_state)
+
+    def _has_frozen_weights(self) -> bool:
+        return False  # `train` keeps an adapter's base model out of its state
 
     def keep_before_change(self) -> None:
         """Keeps the last checkpoint for good, because the next steps have other settings."""

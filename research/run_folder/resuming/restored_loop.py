@@ -18,6 +18,7 @@ from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import warn_of_failure
 from research.hosts.group.processes import (
     broadcast_from_process_0,
+    on_process_0,
 )
 from research.migrations.own_loops import read_beside_arrays
 from research.run_folder.lifecycle import OpenRun
@@ -42,6 +43,7 @@ from research.run_folder.storage.saving.checkpoint_reader import (
     NoFiniteCheckpoint,
     OtherState,
 )
+from research.run_folder.storage.saving.frozen_weights import FrozenWeights
 
 FirstStep = int | Callable[[Tree], int]
 """The number of steps that a created state has had, or a function that finds it there."""
@@ -71,6 +73,7 @@ class RestoredLoop(OpenRun):
         self._opening = opening
         self._saved_claims: Json = {}
         self._arrays_at_start: dict[str, Array] = {}
+        self._frozen_weights = FrozenWeights()
 
     @property
     def state(self) -> dict[str, Array]:
@@ -104,6 +107,7 @@ class RestoredLoop(OpenRun):
                 "another directory"
             ) from None
         self.is_over = self.is_finished
+        self._has_frozen_weights()  # the first save compares its state with this one
 
     @cached_property
     def _claims(self) -> Claims:
@@ -174,6 +178,10 @@ class RestoredLoop(OpenRun):
     def write_checkpoint(self) -> None:
         self._claims.expect_checkpoint()
         super().write_checkpoint()
+
+    def _has_frozen_weights(self) -> bool:
+        arrays = self._tree.numbers(self.recorded)
+        return on_process_0(lambda: self._frozen_weights.follow(arrays))
 
     def _saved_parts(self) -> Json:
         """Returns what a checkpoint has of the loop besides its state. All processes call it."""

@@ -5,6 +5,7 @@ A save has these phases. Only the first two keep the training waiting:
 1. Each process copies its shards to the host, and threads begin to write them into its own folder.
 2. Meanwhile, the state is checked. If it fails, these files are removed again.
 3. Each process computes the digests of its files, and moves them into the folder of the checkpoint.
+   The files of frozen weights become links to those of the last checkpoint (`frozen_weights`).
 4. One process of each disk adds `digests.json`, and flushes all files to the disk.
 5. The folder gets its final name, and the checkpoints that are not kept are deleted.
 
@@ -48,10 +49,11 @@ from research.run_folder.storage.arrays.shards import tree_handler
 from research.run_folder.storage.arrays.translation import without_empty
 from research.run_folder.storage.folder import RunFolder, Segment, complete_steps
 from research.run_folder.storage.remote_runs import address_in, is_chosen_for
+from research.run_folder.storage.saving.frozen_weights import link_unchanged
 
 
 class Attachments(NamedTuple):
-    """The contents of a checkpoint besides its arrays."""
+    """The description of a checkpoint, besides its arrays."""
 
     position: str = ""
     """The position in the data, as JSON."""
@@ -59,6 +61,8 @@ class Attachments(NamedTuple):
     """The `orders` of the run whose state is saved."""
     segments: Sequence[Segment] | None = None
     """The segments of the run so far (None: the checkpoint names none)."""
+    has_frozen_weights: bool = False
+    """Whether it shares the files of unchanged shards with the last checkpoint."""
 
 
 class CheckpointWriter:
@@ -71,7 +75,9 @@ class CheckpointWriter:
         self._identity = identity
         self._has_one_disk = not address_in(run.path)
         self._is_chosen = is_first() if self._has_one_disk else is_chosen_for(folder)
-        self._handler = tree_handler(processes.jax_indices()[0], self._has_one_disk, compress)
+        primary_host = processes.jax_indices()[0]
+        self._ocdbt_handler = tree_handler(primary_host, use_ocdbt=True, use_compression=compress)
+        self._shard_handler = tree_handler(primary_host, use_ocdbt=False, use_compression=compress)
         self._thread: threading.Thread | None = None
         self._error: RunError | None = None
         self.reload()
@@ -107,11 +113,12 @@ class CheckpointWriter:
         that are not `kept` go afterwards. If `check` raises an error, the folder stays as it was.
         """
         own = Path(f"{self._unnamed(step)}-{processes.index()}")
+        handler = self._ocdbt_handler if self._uses_ocdbt(attachments) else self._shard_handler
         # The main thread of a notebook has an event loop already.
         with self.explained(step), ThreadPoolExecutor(1) as pool:
             (own / digests.COVERED).mkdir(parents=True)
             arguments = ocp.args.PyTreeSave(without_empty(state))
-            saving = self._handler.async_save(for_orbax(own / digests.COVERED), args=arguments)
+            saving = handler.async_save(for_orbax(own / digests.COVERED), args=arguments)
             writes = pool.submit(no_strict_flags()(asyncio.run), saving).result() or []
         try:
             check()
@@ -122,6 +129,7 @@ class CheckpointWriter:
             barrier("refused checkpoint")  # nobody writes any more
             self._remove_incomplete()
             raise
+        last = max(self.steps, default=None)
         old = self.steps - kept
         self.steps = (self.steps - old) | {step}
 
@@ -129,7 +137,7 @@ class CheckpointWriter:
             try:
                 for write in writes:
                     write.result()
-                self._complete(step, own, attachments, old)
+                self._complete(step, own, attachments, last, old)
             except Exception as error:
                 self._error = RunError(self.explain(error, step))
                 if processes.count() > 1:  # the others wait for this process
@@ -157,7 +165,9 @@ class CheckpointWriter:
 
     # In the thread that completes a save ----------------------------------------------------------
 
-    def _complete(self, step: int, own: Path, attachments: Attachments, old: set[int]) -> None:
+    def _complete(
+        self, step: int, own: Path, attachments: Attachments, last: int | None, old: set[int]
+    ) -> None:
         """Joins the files of a disk's processes to a checkpoint, and deletes the `old` steps.
 
         Process 0 is the last to add a step and the first to delete one. So all hosts have their
@@ -166,6 +176,8 @@ class CheckpointWriter:
         self._run.check_owned()
         unnamed = self._unnamed(step)
         written = digests.of_arrays(own)
+        if attachments.has_frozen_weights and last is not None:
+            link_unchanged(own, written, self._folder / str(last))
         for name in written:
             (unnamed / name).parent.mkdir(parents=True, exist_ok=True)
             os.replace(own / name, unnamed / name)
@@ -194,12 +206,12 @@ class CheckpointWriter:
         """Adds the attachments, and the digests of what all hosts have `written`, to this host's
         part of a new checkpoint."""
         unnamed = self._unnamed(step)
-        if self._has_one_disk:
+        if self._uses_ocdbt(attachments):
             arrays = unnamed / digests.COVERED
-            self._handler.finalize(for_orbax(arrays))  # writes one index of all processes' files
+            self._ocdbt_handler.finalize(for_orbax(arrays))  # writes one index of all files
             if not holds_arrays(arrays):  # Orbax takes a failed listing for no files
                 raise OSError(errno.EIO, os.strerror(errno.EIO), str(arrays))
-        position, orders, segments = attachments
+        position, orders, segments, _ = attachments
         if position:
             (unnamed / digests.POSITION).write_text(position + "\n")
         if orders:
@@ -213,6 +225,10 @@ class CheckpointWriter:
             list(pool.map(sync, [*files, *folders]))
         if self._identity and is_first():
             self._run.record_checkpoint(step)
+
+    def _uses_ocdbt(self, attachments: Attachments) -> bool:
+        """Returns whether Orbax packs all arrays into a few files, which nothing can share."""
+        return self._has_one_disk and not attachments.has_frozen_weights
 
     def _unnamed(self, step: int) -> Path:
         return self._folder / f"{step}.orbax-checkpoint-tmp"
