@@ -76,7 +76,7 @@ class Programs:
     def _call_twin(self, twin: Engine, name: str, *arguments: Tree) -> Tree:
         """Calls a function of the `twin` with our inputs and our frozen weights."""
         original = self.engine.single
-        frozen = twin.single.built.frozen.replaced(original.frozen.current)
+        frozen = twin.single.built.frozen.replaced(original.built.frozen.current)
         with twin.single.inputs.borrowed_from(original.inputs), frozen, silenced():
             return _function(twin, name)(*arguments)
 

@@ -19,7 +19,7 @@ from research.experiment import Experiment
 from research.models.parameters import without_model
 from research.parallel.gradients import step as passes
 from research.parallel.kernels import embedding_lookup
-from research.recipe import single, stack
+from research.recipe import RunStep, stack
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 from tests.laws import (
     test_communication,
@@ -161,9 +161,9 @@ def test_the_precision_law_catches_a_lookup_in_bfloat16(monkeypatch):
 
 @pytest.mark.exhaustive
 def test_the_structure_law_catches_a_list_that_is_taken_for_a_stack_by_its_name(monkeypatch):
-    sound = single.RunStep.descriptions.func
+    sound = RunStep.descriptions.func
     by_name = property(lambda model: {name: without_model(name) for name in sound(model)})
-    monkeypatch.setattr(single.RunStep, "descriptions", by_name)
+    monkeypatch.setattr(RunStep, "descriptions", by_name)
     monkeypatch.setattr(test_structure, "trained", test_structure.trained.__wrapped__)  # no cache
     with pytest.raises(AssertionError, match=r"assert \[\d+"):  # the bytes
         test_structure.test_losses_and_bytes_are_those_of_a_plain_list("powersgd", "renamed")
@@ -181,7 +181,7 @@ def test_the_memory_law_catches_an_initialization_of_whole_stacks(plant, tmp_pat
             return arrays
         return jax.lax.optimization_barrier(jax.lax.with_sharding_constraint(arrays, jax.P()))
 
-    plant(single.RunStep, "start", gathered)
+    plant(RunStep, "start", gathered)
     with pytest.raises(AssertionError, match=r"'start', 'jit\(initial\)'"):
         test_memory.assert_within_the_limit("own-stage", phases)
 

@@ -308,7 +308,6 @@ def at_once_in_remat(model, x, *arguments):
 def test_blocks_on_stages_may_be_called_in_any_way(run):
     model, batch = Built(lambda rngs: Classifier(rngs, Blocks, run)), token_batch(per_token=False)
     alone = run_step_of(model)
-    alone.microbatches = 2  # with the time first, the blocks mix examples
     expected, result = step_of(alone, batch), step_of(run_step_of(model, {"stage": 2}), batch)
     assert_same(result, expected.metrics["loss"], expected.gradients)
 

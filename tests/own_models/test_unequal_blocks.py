@@ -69,7 +69,7 @@ def test_groups_and_uneven_layers_have_the_gradients_of_one_device(
     model, batch = Built(lambda rngs: Network(sizes, container, rngs)), token_batch()
     staged = run_step_of(model, {"stage": 2} | mesh, schedule, 4, blocks="layers")
     result, expected = step_of(staged, batch, True), step_of(run_step_of(model), batch)
-    assert_same(result, expected.metrics["loss"], staged.stack.stacked(expected.gradients))
+    assert_same(result, expected.metrics["loss"], staged.built.stack.stacked(expected.gradients))
     assert result.evaluated == pytest.approx(expected.metrics["loss"], rel=2e-5)
     kernels = [w for w in jax.tree.leaves(staged.shards["layers"]) if w.ndim > 2]
     assert all("stage" in jax.tree.leaves(tuple(w.sharding.spec)) for w in kernels)

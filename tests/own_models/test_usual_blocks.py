@@ -109,7 +109,7 @@ def test_loss_and_gradients_with_dropout_are_those_without_named_blocks(style, m
     model, batch = Built(STYLES[style]), token_batch()
     staged = run_step_of(model, {"stage": 2} | mesh, schedule, blocks="layers")
     result, expected = step_of(staged, batch), step_of(run_step_of(model), batch)
-    assert_same(result, expected.metrics["loss"], staged.stack.stacked(expected.gradients))
+    assert_same(result, expected.metrics["loss"], staged.built.stack.stacked(expected.gradients))
 
 
 @pytest.mark.exhaustive
@@ -123,7 +123,7 @@ def test_a_part_of_a_list_is_staged_if_the_other_blocks_differ():
         run_step_of(Built(make), {"stage": 2}, blocks="layers")
     staged, batch = run_step_of(Built(make), {"stage": 2}, blocks="layers[1:-1]"), token_batch()
     result, expected = step_of(staged, batch), step_of(run_step_of(Built(make)), batch)
-    assert_same(result, expected.metrics["loss"], staged.stack.stacked(expected.gradients))
+    assert_same(result, expected.metrics["loss"], staged.built.stack.stacked(expected.gradients))
 
 
 def test_layers_are_of_one_kind_unless_their_operations_or_derivatives_differ():

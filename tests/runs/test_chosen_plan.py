@@ -16,13 +16,12 @@ from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.memory_budget import planned_bytes
 from research.parallel.layer_stacks.remat import ByLayer
-from research.parallel.library.choice import timing
+from research.parallel.library.choice import deciding, timing
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.ranking import Formulas
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.planning.problem import problem_of
-from research.runs.preparation import chosen_plan
 from research.runs.preparation.memory_budget import largest_step
 from research.tools.cli.options import override
 from tests.small_devices import refuse_above, report_memory
@@ -98,7 +97,7 @@ def test_a_run_keeps_its_plan_and_chooses_again_on_other_devices(
 @pytest.mark.exhaustive
 def test_what_the_user_states_stays_also_in_a_timed_run(use_devices, monkeypatch, capsys):
     use_devices(4)
-    monkeypatch.setattr(chosen_plan, "TIMED", 2)
+    monkeypatch.setattr(deciding, "TIMED", 2)
     monkeypatch.setattr(timing, "ROUNDS", 1)
     stated = {"sharding.plan": "timed", "mesh.fsdp": 2, "optimizer.microbatches": 2, "batch": 8}
     chosen = research.prepare(EXPERIMENT.replace(stated)).experiment

@@ -280,7 +280,7 @@ def _read_weights(place: str, engine: RoundOfRun) -> dict[str, np.ndarray]:
         if STEP in arrays:  # the model of a federation
             return {name: array for name, array in arrays.items() if name != STEP}
         return {PARAMETERS + name: array for name, array in arrays.items()}
-    return to_arrays((pretrained_weights(place, engine, engine.abstract_state.parameters),))
+    return to_arrays((pretrained_weights(place, engine.single, engine.abstract_state.parameters),))
 
 
 def started(training: Training, path: Path, experiment: Experiment | None = None) -> FederatedState:

@@ -167,7 +167,7 @@ def inspect_sharded(
         sharded.mesh,
         weights,
         held,
-        stages=passes.stages,
+        stages=passes.engine.stages,
         zero=settings.zero,
         recomputes=sharded._last.remat == "full",
         deterministic=settings.deterministic,
@@ -190,7 +190,7 @@ def inspect_sharded(
         remat=sharded._last.remat,
         may_recompute=True,
         may_narrow=settings.dtype is None,
-        has_own_scan=passes.layers is not None and not passes.layers.stack.members,
+        has_own_scan=passes.engine.layers is not None and not passes.engine.layers.stack.members,
     )
     stated = {name: value for name, value in vars(settings).items() if name not in NOT_OPTIONS}
     stated |= {"mesh": None, "rules": dict(settings.rules)}
@@ -255,7 +255,7 @@ def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
     """Returns the lines about the passes, like those of a run."""
     passes = sharded._passes
     lines = {"sharding": describe_sharding(weights), "precision": sharded._settings.dtype}
-    if layers := passes.layers:
+    if layers := passes.engine.layers:
         scan = f"run in a scan, with remat {sharded._last.remat or 'auto'}"
         lines["blocks"] = f"{layers.count} of {in_words(layers.name)} {scan}"
     if (budget := sharded._settings.memory_gb) is not None:

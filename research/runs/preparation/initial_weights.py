@@ -22,7 +22,6 @@ import numpy as np
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from research.algorithms import Engine
 from research.base import Tree
 from research.base.plain_text import listed
 from research.base.risks import refuse_unless_accepted
@@ -426,17 +425,14 @@ def without_adapters(tree: dict[Any, Any]) -> dict[Any, Any]:
     return {key: node for key, node in nodes.items() if not isinstance(node, dict) or node}
 
 
-def pretrained_weights(
-    place: str, engine: Engine | RunStep, abstract: Any, is_part: bool = False
-) -> Any:
+def pretrained_weights(place: str, single: RunStep, abstract: Any, is_part: bool = False) -> Any:
     """Returns the weights of the pretrained transformer at `place`, a folder or a name on the Hub.
 
     They have the shapes, types and shardings of `abstract`, which has all parameters of the model
     unless it `is_part`. Raises UserError if they have another form.
     """
-    single: Any = getattr(engine, "single", engine)
     weights = fitting_weights(place, single, abstract, is_part)
-    orders = getattr(single, "orders", {})
+    orders = single.orders
 
     def placed(path: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
         name = tuple(key.key for key in path)
@@ -489,7 +485,9 @@ def _aligned_zeros(shape: list[int], dtype: np.dtype) -> np.ndarray:
     return memory[-memory.ctypes.data % 64 :][:size].view(dtype).reshape(shape)
 
 
-def fitting_weights(place: str, single: Any, abstract: Any, is_part: bool) -> TransformerWeights:
+def fitting_weights(
+    place: str, single: RunStep, abstract: Any, is_part: bool
+) -> TransformerWeights:
     """Returns the weights at `place`. Raises UserError if they differ from the parameters of
     `abstract`, which may only have more tokens."""
     wanted = shapes_of(abstract)

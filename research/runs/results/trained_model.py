@@ -35,7 +35,6 @@ from research.models.model import inputs_of
 from research.models.wrapping.modes import in_mode
 from research.parallel.layer_stacks.rows import Layers
 from research.parallel.spmd.layout import num_parts
-from research.recipe.step import RunStep
 from research.runs.loop.probe import Arrays, Probe
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.results.predictions import Predictions, in_batches, prediction_columns
@@ -235,8 +234,7 @@ class TrainedModel:
 
     def check_predicts(self) -> None:
         """Raises UserError if the algorithm has left a part of this model untrained."""
-        if not isinstance(self._engine, RunStep):
-            self._engine.check_predicts()
+        self._engine.check_predicts()
 
     # What the outputs are -------------------------------------------------------------------------
 

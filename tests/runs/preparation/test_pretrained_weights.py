@@ -29,6 +29,11 @@ from research.runs.preparation.pretrained import with_known_base
 from tests.models.huggingface.test_huggingface import CONFIGS, TEXT, parameters_of, rewrite
 
 
+def step_that_stores(stored):
+    """Returns what the reader needs of a step, for meshes that no run has."""
+    return SimpleNamespace(layout=SimpleNamespace(layers=SimpleNamespace(stored=stored)), orders={})
+
+
 def in_rounds(parameters):
     blocks = jax.tree.map(lambda x: x.reshape(2, 2, *x.shape[1:]), parameters["blocks"])
     return parameters | {"blocks": blocks}
@@ -53,7 +58,7 @@ def test_any_sharding_gets_the_exported_parameters(name, tmp_path):
 
     for layout in (in_rounds, lambda tree: tree):
         expected = layout(parameters)
-        single = SimpleNamespace(to_pipeline_layout=layout)
+        single = step_that_stores(layout)
         result = pretrained_weights(str(tmp_path), single, jax.tree.map(abstract, expected))
         # Gemma stores scales minus 1, which rounds.
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=2e-7), result, expected)
@@ -95,7 +100,7 @@ def test_shards_together_read_each_matrix_once(tmp_path, monkeypatch):
         return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
 
     monkeypatch.setattr(WeightFiles, "read", counted)
-    single = SimpleNamespace(to_pipeline_layout=lambda tree: tree)
+    single = step_that_stores(lambda tree: tree)
     pretrained_weights(str(tmp_path), single, jax.tree.map(abstract, parameters))
     assert sizes == [24 * 40 // 4] * 3 * 4  # a quarter of the matrix, for 3 layers and 4 shards
 

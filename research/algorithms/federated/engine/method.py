@@ -50,6 +50,7 @@ from research.parallel.spmd.layout import constrain
 from research.privacy import StepKeys
 from research.privacy.noise import key_words
 from research.recipe import Batch, RunStep, Sums, TrainState, apply_gradients
+from research.recipe.evaluation.one_model import evaluated_totals
 from research.recipe.stack import zeros_of
 
 if TYPE_CHECKING:  # mypy takes a field from the first base class, also if another one widens it
@@ -371,7 +372,7 @@ class Client(NamedTuple):
         """Returns the totals over the first `count` of `batches`."""
 
         def of_batch(i: jax.Array) -> Totals:
-            return self.training.model.totals(parameters, self.buffers, batches.at(i))
+            return evaluated_totals(self.training.model, parameters, self.buffers, batches.at(i))
 
         zeros = zeros_of(of_batch, jnp.int32(0))
         return self.loop(count, len(batches.order), lambda i, total: total.add(of_batch(i)), zeros)

@@ -442,7 +442,7 @@ def _gradient_of_example(
             return loss, None
 
         model = SummedFunction(of_example, settings.rewrites, frozen={}, remat=settings.remat)
-        without_aux = partial(model, batch=example)
+        without_aux = partial(model, batch={str(n): rows for n, rows in example.items()})
         guards = RewriteSettings(is_mixed=settings.dtype is not None)
         (loss, _), gradients = call_with_passes(guards, partial(by_jax, without_aux, weights))
         gradients = local.from_cut(gradients, [*map(jnp.zeros_like, arrays)], weights)
