@@ -76,22 +76,23 @@ class RunPlan(NamedTuple):
 def passes_of(model: BuiltModel, plan: RunPlan, has_after_step: bool) -> Engine:
     """Returns the passes for a `model`. Raises UserError if it cannot use the mesh."""
     stages = plan.mesh.shape["stage"]
-    check_stages(model.shapes, stages, plan.pipeline.rounds_of(stages, plan.microbatches))
+    rounds = plan.pipeline.rounds_of(stages, plan.microbatches)
+    check_stages(model.shapes, stages, rounds)
     _check_remat(model, stages)
     layers = StoredLayers(replace(model.stack, path=model.staged.path), model.staged.length)
     layers = kept_on_stages(layers, plan.pipeline, stages, plan.microbatches, plan.any_order)
-    pipeline = None
-    if stages > 1:
-        has_full_remat = _remat_of_blocks(model) == "full"
-        pipeline = Stages(plan.pipeline, plan.mesh, plan.microbatches, layers, has_full_remat)
-        if pipeline.gathers_layers or has_pieces(model.shapes):
-            # `stage` then splits no layers, and still is not unused.
-            plan = plan._replace(outside=(*plan.outside, "stage"))
+    is_uneven = not layers.order and layers.count % (stages * rounds) > 0
+    if is_uneven or has_pieces(model.shapes):  # `stage` splits no layers, and still is not unused
+        plan = plan._replace(outside=(*plan.outside, "stage"))
 
     layout = _layout(model, plan, layers)
     # In stage 1, `after_step` needs whole float32 arrays.
     if layout.zero == 2 or (layout.zero == 1 and not has_after_step):
         layout = _with_narrow_messages(layout, model)
+    pipeline = None
+    if stages > 1:
+        has_full_remat = _remat_of_blocks(model) == "full"
+        pipeline = Stages(plan.pipeline, plan.mesh, plan.microbatches, layers, has_full_remat)
     return Engine(
         layout,
         rewrites_of(model.compute),

@@ -5,7 +5,7 @@ are stored once and never compiled in.
 """
 
 from collections.abc import Callable, Sequence
-from functools import wraps
+from functools import partial, wraps
 
 import jax
 from flax import nnx
@@ -19,15 +19,15 @@ from research.models.frozen import FrozenWeights
 from research.models.wrapping.code_words import words_in
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, Options
 from research.parallel.compiling.program_inputs import Bound
-from research.parallel.rewrites.offload import stored_on_host
+from research.parallel.library.whole_steps.programs import with_passes
 from research.parallel.rewrites.operations.cpu_matmuls import FEWEST_WEIGHTS
-from research.parallel.rewrites.order import RewriteSettings, call_with_passes
+from research.parallel.rewrites.order import RewriteSettings
 from research.recipe.model import BuiltModel
 
 Function = Callable[..., Tree]
 
 
-def facts_for_guards(model: BuiltModel, shards: Tree, devices: int) -> RewriteSettings:
+def facts_for_passes(model: BuiltModel, shards: Tree, devices: int) -> RewriteSettings:
     """Returns the facts about a model that decide which passes follow its derivative."""
     module = model.shapes
     has_convolution = any(isinstance(node, nnx.Conv) for _, node in nnx.iter_graph(module))
@@ -41,14 +41,10 @@ def facts_for_guards(model: BuiltModel, shards: Tree, devices: int) -> RewriteSe
         has_large_matmuls=getattr(module, "takes_rewrites", False) and largest >= FEWEST_WEIGHTS,
         has_convolutions=has_convolution or not is_built_in,
         is_mixed=model.compute.dtype is not None,
+        has_own_mesh=bool({"shard_map", "get_abstract_mesh"} & words_in(module)),
         is_finished=True,
         shards=jax.tree.leaves(shards),
     )
-
-
-def may_rename_axes(model: BuiltModel) -> bool:
-    """Returns whether the model may run on a mesh with its own names for our axes."""
-    return bool({"shard_map", "get_abstract_mesh"} & words_in(model.shapes))
 
 
 def telling_step(function: Function) -> Function:
@@ -63,23 +59,14 @@ def telling_step(function: Function) -> Function:
     return told
 
 
-def with_passes(function: Function, facts: RewriteSettings, out_shardings: Tree) -> Function:
-    """Returns `function` after all passes. It stores its results on the host where they belong."""
-
-    def stored(sharding: NamedSharding | None, result: Tree) -> Tree:
-        if sharding is None or sharding.memory_kind != PINNED_HOST:
-            return result
-        return stored_on_host(result, sharding)
-
-    def with_stored_results(*arguments: Tree) -> Tree:
-        results = function(*arguments)
-        return jax.tree.map(stored, out_shardings, results, is_leaf=lambda node: node is None)
-
-    @wraps(function)
-    def rewritten(*arguments: Tree) -> Tree:
-        return call_with_passes(facts, with_stored_results, *arguments)
-
-    return rewritten
+def _on_host(out_shardings: Tree, results: Tree) -> list[NamedSharding | None]:
+    """Returns the sharding of each result that belongs on the host. `jax.jit` places the others."""
+    shardings, structure = jax.tree.flatten(out_shardings, is_leaf=lambda node: node is None)
+    targets: list[NamedSharding | None] = []
+    for sharding, subtree in zip(shardings, structure.flatten_up_to(results), strict=True):
+        is_offloaded = sharding is not None and sharding.memory_kind == PINNED_HOST
+        targets += [sharding if is_offloaded else None for _ in jax.tree.leaves(subtree)]
+    return targets
 
 
 class ModelProgram(CheckedProgram):
@@ -88,10 +75,10 @@ class ModelProgram(CheckedProgram):
     def __init__(
         self,
         compilation: Compilation,
+        facts: RewriteSettings,
         frozen: FrozenWeights,
         function: Function,
         options: Options,
-        passes: Callable[[Function], Function],
     ):
         self._frozen = frozen
         self._has_weights = bool(jax.tree.leaves(frozen.abstract))
@@ -105,7 +92,8 @@ class ModelProgram(CheckedProgram):
             donated = donated if isinstance(donated, Sequence) else (donated,)
             options = options | {"donate_argnums": [number + 1 for number in donated]}
         step = with_weights if self._has_weights else function
-        super().__init__(compilation, passes(step), options)
+        targets = partial(_on_host, options.get("out_shardings"))
+        super().__init__(compilation, with_passes(step, facts, targets), options)
 
     def __call__(self, *arguments: Tree) -> Tree:
         weights = (self._frozen.values,) if self._has_weights else ()

@@ -29,10 +29,7 @@ from research.losses.loss import divisor, mean_loss
 from research.losses.objective import ROWS
 from research.models.model import num_rows
 from research.models.parameters import describe_parameters
-from research.models.wrapping.any_module import (
-    with_overwritten,
-)
-from research.models.wrapping.explicit_sharding import with_our_axes
+from research.models.wrapping.any_module import with_overwritten
 from research.optimizers import trained_parameters, with_parameter_layout
 from research.optimizers.mup.running import NO_MUP, RunningMuP, following
 from research.parallel.compiling.checked_programs import Compilation
@@ -58,13 +55,7 @@ from research.recipe.loss import at_once, in_parts
 from research.recipe.model import BuiltModel
 from research.recipe.objectives import Turns, totals_of
 from research.recipe.plan import RunPlan, abstract_model, passes_of
-from research.recipe.programs import (
-    ModelProgram,
-    facts_for_guards,
-    may_rename_axes,
-    telling_step,
-    with_passes,
-)
+from research.recipe.programs import ModelProgram, facts_for_passes, telling_step
 from research.recipe.rewrites import rewrite_settings
 from research.recipe.state import (
     NO_HOOKS,
@@ -118,8 +109,7 @@ class RunStep:
         self.compilation = Compilation()
         self.compilation.shard_over_context = plan.shard_over_context
         self.compilation.pipeline = self.passes.stages
-        self._guards = facts_for_guards(built, layout.shards, self.mesh.size)
-        self.renames_axes = may_rename_axes(built)
+        self.facts = facts_for_passes(built, layout.shards, self.mesh.size)
         self.skips_padding = False
         """Whether a traced gradient has skipped padding."""
 
@@ -159,14 +149,9 @@ class RunStep:
 
     def jit(self, function: Callable[..., Tree], **options: Tree) -> ModelProgram:
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
-
-        def passes(step: Callable[..., Tree]) -> Callable[..., Tree]:
-            step = with_passes(step, self._guards, options.get("out_shardings"))
-            return with_our_axes(step) if self.renames_axes else step
-
         if self.built.has_own_objective or self.after_step.function is not None:
             function = telling_step(function)
-        return ModelProgram(self.compilation, self.built.frozen, function, options, passes)
+        return ModelProgram(self.compilation, self.facts, self.built.frozen, function, options)
 
     # The state ------------------------------------------------------------------------------------
 

@@ -20,24 +20,21 @@ as `data` before `fsdp`. If JAX refuses the module's sharding, XLA chooses, and 
 import copy
 import dataclasses
 from collections.abc import Callable, Mapping
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 import jax
 import numpy as np
 from flax import nnx
-from jax.sharding import AbstractMesh, Mesh, NamedSharding
+from jax.sharding import AbstractMesh, Mesh
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.hosts.group.log import warn_of_cost
-from research.hosts.system.jax_internals import mesh_of, under_mesh
 from research.models.wrapping.effects import layers_of
-from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, inlined
 from research.parallel.spmd.fsdp import are_whole
-from research.parallel.spmd.layout import LAYOUT, axes_of_dimension, rule_of
-from research.parallel.spmd.mesh import AXES
+from research.parallel.spmd.layout import LAYOUT, rule_of
 from research.parallel.spmd.side_by_side import is_side_by_side
 from research.parallel.weight_rules.axis_names import OWN
 from research.parallel.weight_rules.own_meshes import (
@@ -214,58 +211,3 @@ def _spec(variable: Any, own: Mapping[str, str]) -> P:
         for name in names
     ]
     return P(*[None] * (variable.ndim - len(entries)), *entries) if any(entries) else P()
-
-
-# Compiling ----------------------------------------------------------------------------------------
-
-
-def with_our_axes(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `function`, whose finished program names our axes in the place of a module's own.
-
-    JAX looks the names of collectives up in the one mesh that has the devices.
-    """
-
-    @wraps(function)
-    def renamed(*arguments: Any) -> Any:
-        # Inside a `jit`, JAX does not trace the renamed operations again.
-        return call_rewritten(jax.jit(lambda: function(*arguments)), _renamed)
-
-    return renamed
-
-
-def _renamed(equation: Any, _: Nesting) -> list[Any] | None:
-    own = mesh_of(equation)
-    if OWN not in own.axis_names or (own.explicit_axes and equation.primitive.name != "shard_map"):
-        return None
-    names, count = dict(zip(own.axis_names, AXES, strict=False)), len(AXES)
-    idle = [axis for name, axis in names.items() if own.shape[name] == 1][-1:]
-
-    def axes(entry: Any) -> tuple[Any, ...]:  # the further axes of `own` have size 1
-        kept = (name for name in axes_of_dimension(entry) if name not in own.axis_names[count:])
-        return tuple(names.get(name, name) for name in kept)
-
-    def translated(value: Any) -> Any:
-        if isinstance(value, NamedSharding):
-            return NamedSharding(translated(value.mesh), translated(value.spec))
-        if isinstance(value, P):
-            return P(*(e if e is P.UNCONSTRAINED else axes(e) or None for e in value))
-        if isinstance(value, AbstractMesh):
-            sizes, kinds = value.axis_sizes[:count], value.axis_types[:count]
-            return AbstractMesh(sizes, AXES, kinds, abstract_device=value.abstract_device)
-        return frozenset(axes(tuple(value))) if isinstance(value, frozenset) else value
-
-    options = dict(equation.params)
-    if equation.primitive.name in ("shard_map", "sharding_constraint"):
-        if "check_vma" in options:  # the types inside keep the module's names
-            options["check_vma"] = False
-        return [equation.replace(params=jax.tree.map(translated, options))]
-    # Outside of manual axes, XLA refuses a device's number and a reduction, even over one device.
-    if equation.primitive.name == "axis_index" and not axes(options["axis_name"]):
-        return inlined(equation, lambda: jax.lax.iota("int32", 1).squeeze(), [], equation.outvars)
-    if equation.primitive.name == "axis_index":  # JAX lowers it to a `shard_map` over its mesh
-        equation = under_mesh(equation, translated(own))
-    for key in {"axes", "axis_name"} & {*options}:
-        if {*jax.tree.leaves(options[key])} & {*own.axis_names}:
-            kept = axes(options[key]) or tuple(idle if key == "axis_name" else ())
-            return [equation.replace(params=options | {key: kept})]
-    return None

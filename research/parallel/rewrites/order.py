@@ -43,6 +43,7 @@ from research.parallel.rewrites.operations.grouped_convolutions import (
     aligned_groups,
     aligned_when_lowered,
 )
+from research.parallel.rewrites.own_axes import with_our_axes
 from research.parallel.rewrites.patterns import Find, replacing
 from research.parallel.rewrites.precision import in_bfloat16, in_float8, wide_sums
 from research.parallel.spmd.layout import is_split
@@ -88,6 +89,8 @@ class RewriteSettings(NamedTuple):
     has_convolutions: bool = False
     is_mixed: bool = False
     """Whether the user has asked for mixed precision, for all matmuls or only for layers."""
+    has_own_mesh: bool = False
+    """Whether a module may run on a mesh with its own names for our axes."""
     is_finished: bool = False
     """Whether no `vmap` and no derivative can follow."""
     algorithm_offloads: bool = True
@@ -317,6 +320,12 @@ PASSES: tuple[Pass, ...] = (
         finish=lambda s, program: with_owners(s.shards, program),
     ),
     OFFLOADING,
+    Pass(
+        "a module's own axes",
+        Stage.STEP,
+        [Need("a run whose model calls `shard_map`", lambda s: s.has_own_mesh)],
+        finish=lambda _, program: with_our_axes(program),
+    ),
 )
 """All passes. Each gets the program that those before it have left."""
 
@@ -362,7 +371,7 @@ def call_with_passes(
     passes = [row.finish for row in PASSES if row.finish and row.applies(settings)]
     arrays = jax.tree.leaves(arguments)
     may_gain = (is_on_host(x) or x.size >= sparse_update.FEWEST_ENTRIES for x in arrays)
-    if not rewrites and not (passes and any(may_gain)):
+    if not (rewrites or settings.has_own_mesh or (passes and any(may_gain))):
         return function(*arguments)  # this saves a trace
 
     def finished(program: Jaxpr) -> Jaxpr:

@@ -28,7 +28,6 @@ from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import StepCall, announce_step, paddings_of_runs
 from research.errors import RunError, UserError
 from research.hosts.group.log import inform, warn_of_cost
-from research.hosts.system.device_memory import PINNED_HOST, is_on_host
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import (
     CheckedProgram,
@@ -84,10 +83,10 @@ from research.parallel.library.whole_steps.around_loss import (
     static_positions,
 )
 from research.parallel.library.whole_steps.model_checks import ModelChecks
+from research.parallel.library.whole_steps.programs import with_passes
 from research.parallel.library.whole_steps.shortcuts import Shortcuts
 from research.parallel.padding.steps import with_listed_forward
-from research.parallel.rewrites.offload import stored_on_host
-from research.parallel.rewrites.order import RewriteSettings, call_with_passes
+from research.parallel.rewrites.order import RewriteSettings
 from research.parallel.spmd.mesh import describe
 
 SLOW_CALLS = 4
@@ -495,13 +494,10 @@ class MeshStep:
         shardings = plan.shardings
         shards = [shard for loss in shardings.losses for shard in loss.shards]
 
-        def constrained(call: Call) -> Tree:
-            result = self._on_lists(plan)(call)
+        def on_lists(*arguments: Tree, **named: Tree) -> Tree:
+            result = self._on_lists(plan)((arguments, named))
             self._has_static_results |= has_static(result)
-            leaves, structure = jax.tree.flatten(result)
-            return jax.tree.unflatten(
-                structure, map(_constrained, leaves, shardings.targets(result))
-            )
+            return result
 
         def inspected(program: Jaxpr) -> Jaxpr:
             names = {equation.primitive.name for equation in equations_of(program)}
@@ -509,16 +505,16 @@ class MeshStep:
             constants = [_without_other_mesh(array, plan.mesh) for array in program.consts]
             return program.with_consts(constants)
 
+        facts = RewriteSettings(needs_guards=True, shards=shards)
+        step = with_passes(on_lists, facts, shardings.targets, after_guards=inspected)
+
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:
-            call = arguments, named
-            is_finished = OUTERMOST.value.is_guarded
-            settings = RewriteSettings(needs_guards=True, is_finished=is_finished, shards=shards)
             causes: list[str] = []
             with phase("tracing"), _FINDINGS.changed(slow_batches=causes):
-                result = call_with_passes(settings, constrained, call, after_guards=inspected)
+                result = step(*arguments, **named)
             if causes:
-                self._slow_batches[Flat.of(call).signature.forms] = causes[0]
+                self._slow_batches[Flat.of((arguments, named)).signature.forms] = causes[0]
             return result
 
         return traced
@@ -561,14 +557,6 @@ def _without_other_mesh(constant: Tree, mesh: Mesh) -> Tree:
     if is_elsewhere and constant.is_fully_addressable:
         return jax.device_get(constant)
     return constant
-
-
-def _constrained(array: jax.Array, sharding: NamedSharding | None) -> jax.Array:
-    if sharding is None:  # XLA chooses, as for per-example outputs
-        return array
-    if sharding.memory_kind == PINNED_HOST or is_on_host(array):
-        return stored_on_host(array, sharding)
-    return jax.lax.with_sharding_constraint(array, sharding)
 
 
 @no_strict_flags()

@@ -130,7 +130,7 @@ def _in_bodies(specs: Specs, equation: JaxprEqn) -> JaxprEqn:
 
 def _has_owners(equation: JaxprEqn) -> bool:
     """Returns whether one of our optimizers has sent the operands to their owners already."""
-    return AT_OWNERS in str(equation.source_info.name_stack)
+    return AT_OWNERS in jax_internals.scopes_of(equation)
 
 
 def _as_job(specs: Specs, equation: JaxprEqn) -> _Job | None:
