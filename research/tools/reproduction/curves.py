@@ -58,6 +58,9 @@ SECRET_SEEDS = ("algorithm.seed", "algorithm.privacy.seed")
 MEASURING = ("run.log_every", "run.evaluate_every", "run.evaluate_batches")
 """Settings that change a measurement, although the run learns the same."""
 
+NOT_DECIDING = ("run.seed", "algorithm.schedule", "algorithm.microbatch")
+"""The seed, and the settings that an estimate chooses for speed."""
+
 ROUNDING = 4e-6
 """Relative change of the updates in a perturbed run, as after a long sum in another order."""
 
@@ -161,7 +164,8 @@ def _as_float32(value: float) -> float:
 def deciding_settings(variant: Experiment | OwnLoop) -> Json:
     """Returns the settings that decide a result by name, such as `optimizer.learning_rate`.
 
-    The seed is not among them. Neither are the mesh and the kernels, which change only rounding.
+    The seed is not among them. Neither are the mesh, the kernels and the number of models or
+    examples that run side by side, which change only rounding.
     """
     if isinstance(variant, OwnLoop):
         as_stored = json.loads(json.dumps(variant.settings))  # a tuple comes back as a list
@@ -169,7 +173,7 @@ def deciding_settings(variant: Experiment | OwnLoop) -> Json:
     return {
         name: value
         for name, value in _flattened(variant.to_json(), "")
-        if name in MEASURING or (name != "run.seed" and meaning_of(name).is_in_history)
+        if name in MEASURING or (name not in NOT_DECIDING and meaning_of(name).is_in_history)
     }
 
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from research import Experiment, ImagesConfig, LinearConfig, MeshConfig, RunConfig
-from research.algorithms import DPSGD
+from research.algorithms import DPSGD, DiLoCo
 from research.algorithms.replicated import diloco
 from research.data import load_data
 from research.errors import RunError, UserError
@@ -22,7 +22,7 @@ from research.tools.cli.main import main
 from research.tools.reproduction.catalog import DEFAULT, FULL, names, summary
 from research.tools.reproduction.confirm import compare_with_curve, compare_with_seeds
 from research.tools.reproduction.confirmation import checked_results, read_record
-from research.tools.reproduction.curves import first_steps, read_trainings
+from research.tools.reproduction.curves import deciding_settings, first_steps, read_trainings
 from research.tools.reproduction.definition import load_reproduction
 from research.tools.reproduction.measurements import read_rows
 from research.tools.reproduction.report import BEGIN, END
@@ -171,6 +171,16 @@ def test_a_change_that_the_first_steps_cannot_show_is_found(tiny, capsys, old, n
     edit(tiny / "experiment.py", old, new)
     must_fail(command(tiny, "--confirm"))
     assert reason in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "algorithm", [DiLoCo(schedule="scan"), DPSGD(microbatch=32)], ids=["schedule", "microbatch"]
+)
+def test_a_setting_that_an_estimate_now_chooses_is_left_to_the_curve(algorithm):
+    def settings(algorithm):
+        return deciding_settings(Experiment(algorithm=algorithm))
+
+    assert settings(algorithm) == settings(type(algorithm)())
 
 
 def test_a_result_without_its_curve_is_named_and_not_confirmed(tiny, capsys):
