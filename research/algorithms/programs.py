@@ -42,7 +42,9 @@ class Programs:
             return jax.jit(function, out_shardings=engine.shardings)
         if name == STEP:
             results = engine.shardings, engine.metric_sharding
-            return engine.single.jit(function, donate_argnums=self._donated, out_shardings=results)
+            return engine.single.jit(
+                function, is_step=True, donate_argnums=self._donated, out_shardings=results
+            )
         return engine.single.jit(function, out_shardings=engine.replicated)
 
     def stop_donating(self) -> None:

@@ -35,7 +35,7 @@ from research.parallel.gradients.ways import (
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_layout import StoredLayout
 from research.parallel.pipelines.pipeline import on_current_mesh
-from research.parallel.spmd.fsdp import in_dtypes
+from research.parallel.spmd.fsdp import in_dtypes, placed_like
 from research.parallel.spmd.layout import abstract, num_parts
 from research.recipe.model import BuiltModel
 from research.recipe.objectives import totals_of
@@ -122,7 +122,7 @@ def in_parts(
 
     with located(user_class(model.shapes)):
         passes = passes.divided(call_for(passes))
-        (_, (sums, changed)), gradients = passes(call_for(passes), backward)
+        (_, (sums, changed)), gradients, direct = passes(call_for(passes), backward)
 
     way = passes.way
     if way.proven is None and way.microbatches > 1:
@@ -130,7 +130,11 @@ def in_parts(
     buffers = _with_changed(buffers, changed)
     if not backward:
         return None, (sums, buffers)
-    gradients, buffers = with_overwritten(in_dtypes(gradients, passes.layout.shards), buffers)
+    layout = passes.layout
+    if direct is not None:
+        direct = placed_like(layout.layers.stored(direct), layout.shards)
+        gradients = jax.tree.map(jnp.add, gradients, direct)
+    gradients, buffers = with_overwritten(in_dtypes(gradients, layout.shards), buffers)
     return gradients, (sums, buffers)
 
 
@@ -161,9 +165,13 @@ def _call(
         inside = jax.tree.map(on_current_mesh, (buffers, step))
         return listed.trained, Others(listed.frozen, *inside)
 
+    def is_separable() -> bool:
+        return isinstance(objective, Loss) and model.separates_examples(train)
+
     cut_blocks = None if passes.layers is None else passes.layers.stack.path
     loss = PureLoss(model.structure, objective, train, cut_blocks)
-    return LossCall(loss, batch, Weights(parameters, model.frozen.values), read, is_sum=True)
+    stored = Weights(parameters, model.frozen.values)
+    return LossCall(loss, batch, stored, read, is_sum=True, is_separable=is_separable)
 
 
 def _with_scales(layout: StoredLayout, scales: Tree) -> StoredLayout:

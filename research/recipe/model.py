@@ -1,4 +1,4 @@
-"""The module that a run's config builds, with its objective. It knows nothing of a sharding.
+"""The module that a run's config builds, with its objective. It holds no sharding.
 
 A fact about it is inferred when it is first needed, mostly from one trace of the forward pass.
 """
@@ -30,6 +30,7 @@ from research.models.wrapping.pipeline_stages import stack_of, staged_layers, us
 from research.models.wrapping.tracing import Trace, outputs_of, trace_of
 from research.optimizers.matrix_parameters import scanned_dimensions
 from research.parallel.jaxprs.conversions import types_in_use
+from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_layout import StoredLayout
 from research.parallel.microbatches.rows import unproven_row
@@ -68,7 +69,8 @@ class BuiltModel:
         independent_examples: bool | None = None,
         loss_by_microbatch: bool = False,
     ):
-        """All its traces are for one device of the `mesh`. `Experiment` has the last two."""
+        """All its traces are for one device of the `mesh`. `Experiment` documents the statements
+        `independent_examples` and `loss_by_microbatch`."""
         self.specification = specification
         self.loss = loss
         self.seed = seed
@@ -91,7 +93,7 @@ class BuiltModel:
         self.trace: Callable[[bool], Trace] = cache(
             lambda train: self.traced(partial(self.call, train=train))
         )
-        """`trace(train)`: that of `call`."""
+        """`trace(train)` returns the trace of `call` in training or in evaluation."""
         self.may_mix_at: Callable[[bool], JaxprEqn | None] = cache(self._may_mix_at)
         """`may_mix_at(train)`: the first operation of a user's module that may mix examples."""
 
@@ -162,7 +164,7 @@ class BuiltModel:
     # The examples of a batch ----------------------------------------------------------------------
 
     def is_known_sum(self, train: bool = True) -> bool:
-        """Returns whether one of our own models and its loss add up examples that never meet. The
+        """Returns whether one of our own models and its loss add up independent examples. The
         laws show that for them, so a start needs no proof."""
         return is_shipped(user_class(self.shapes)) and self.separates_examples(train)
 
@@ -186,11 +188,13 @@ class BuiltModel:
 
     def _may_mix_at(self, train: bool) -> JaxprEqn | None:
         if self.has_own_objective or is_shipped(user_class(self.shapes)):
-            return None  # the user's statement decides, or the laws
-        trace = self.trace(train)
+            return None  # the user states it for an objective, and the laws test our models
+        call = partial(self.call, train=train)
+        with OUTERMOST(Outermost(is_plain=True)):  # no proof follows the examples into a kernel
+            trace = self.traced(call)
+            twin = self.traced(call, 2 * self.rows)
         numbers = trace.as_inputs(range(len(trace.program.invars)))
-        examples = {name: leaf for name, leaf in numbers.batch.items() if name != "keys"}
-        return unproven_row(trace.program, jax.tree.leaves(examples), self.rows)
+        return unproven_row(trace.program, twin.program, jax.tree.leaves(numbers.batch), self.rows)
 
     @property
     def has_batch_statistics(self) -> bool:

@@ -27,7 +27,7 @@ from research.recipe.model import BuiltModel
 Function = Callable[..., Tree]
 
 
-def facts_for_passes(model: BuiltModel, shards: Tree, devices: int) -> RewriteSettings:
+def facts_for_passes(model: BuiltModel, devices: int) -> RewriteSettings:
     """Returns the facts about a model that decide which passes follow its derivative."""
     module = model.shapes
     has_convolution = any(isinstance(node, nnx.Conv) for _, node in nnx.iter_graph(module))
@@ -43,7 +43,6 @@ def facts_for_passes(model: BuiltModel, shards: Tree, devices: int) -> RewriteSe
         is_mixed=model.compute.dtype is not None,
         has_own_mesh=bool({"shard_map", "get_abstract_mesh"} & words_in(module)),
         is_finished=True,
-        shards=jax.tree.leaves(shards),
     )
 
 

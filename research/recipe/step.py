@@ -104,12 +104,13 @@ class RunStep:
         self._learning_rate = learning_rate
 
         self.passes = passes_of(built, plan, has_after_step=after_step is not None)
-        self.layout = layout = self.passes.layout
+        layout = self.passes.layout
+        self.layout = layout
         self.shards = layout.shards
         self.compilation = Compilation()
         self.compilation.shard_over_context = plan.shard_over_context
         self.compilation.pipeline = self.passes.stages
-        self.facts = facts_for_passes(built, layout.shards, self.mesh.size)
+        self.facts = facts_for_passes(built, self.mesh.size)
         self.skips_padding = False
         """Whether a traced gradient has skipped padding."""
 
@@ -134,7 +135,7 @@ class RunStep:
         self.abstract_state = self.abstract_model._replace(optimizer=of_optimizer)
         self.shardings: Tree = shardings_of(self.abstract_state)
         self.init: Callable[..., TrainState] = jax.jit(self.initial, out_shardings=self.shardings)
-        """Is `initial`, compiled."""
+        """The compiled form of `initial`."""
 
     def _fixed(self, is_fixed: Callable[[str], bool]) -> Tree:
         marked = {
@@ -147,11 +148,17 @@ class RunStep:
             self.layout.parameters,
         )
 
-    def jit(self, function: Callable[..., Tree], **options: Tree) -> ModelProgram:
-        """Returns `jax.jit(function, **options)`, for a function that may call the model."""
+    def jit(
+        self, function: Callable[..., Tree], is_step: bool = False, **options: Tree
+    ) -> ModelProgram:
+        """Returns `jax.jit(function, **options)`, for a function that may call the model.
+
+        If it `is_step`, it also gets the passes of an update.
+        """
+        facts = self.facts._replace(shards=jax.tree.leaves(self.shards) if is_step else ())
         if self.built.has_own_objective or self.after_step.function is not None:
             function = telling_step(function)
-        return ModelProgram(self.compilation, self.facts, self.built.frozen, function, options)
+        return ModelProgram(self.compilation, facts, self.built.frozen, function, options)
 
     # The state ------------------------------------------------------------------------------------
 

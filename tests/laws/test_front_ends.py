@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 import jax
+import jax.numpy as jnp
 import optax
 import pytest
 from flax import nnx
@@ -203,6 +204,45 @@ def test_a_run_sends_the_matrices_of_any_muon_to_their_owners_once(optimizer):
     of_shards = 4 * 2 * 2 * 4 * WIDTH**2 / 2  # float32, 2 layers of 2 matrices, on 2 devices
     # Half of a device's shard goes to the other device, and as much comes back.
     assert all_to_alls_of_a_run(optimizer) - all_to_alls_of_a_run(optax.adam) == of_shards
+
+
+class Orthogonal(Network):
+    def __call__(self, tokens):
+        x = self.embed(tokens)
+        for layer in self.layers:
+            basis, _ = jnp.linalg.qr(layer.down.kernel[...])
+            x = x + layer.up(x) @ basis
+        return self.head(x)
+
+
+def test_a_decomposition_in_the_model_gets_no_owners():
+    experiment = experiment_of(Built(Orthogonal), mesh=research.MeshConfig(data=1, fsdp=2))
+    setup = research.prepare(experiment.replace({"sharding.zero": 1}))
+    with jax.set_mesh(setup.mesh):
+        messages = collectives(setup.training.lower().compile().as_text(), setup.mesh.shape)
+    assert "all-to-all" not in {message.kind for message in messages}
+
+
+class WithOurLayers(Network):
+    """On a mesh, no proof follows the examples through the kernel of the experts."""
+
+    def __init__(self, rngs):
+        super().__init__(rngs)
+        self.mixture = research.layers.MixtureOfExperts(WIDTH, WIDTH, 4, rngs=rngs)
+
+    def __call__(self, tokens):
+        x = self.embed(tokens)
+        return self.head(x + self.mixture(x))
+
+
+def test_a_model_with_our_layers_sends_its_gradients_once_for_all_microbatches():
+    def sent(microbatches):
+        experiment = experiment_of(Built(WithOurLayers), mesh=research.MeshConfig(data=2))
+        setup = research.prepare(experiment.replace({"optimizer.microbatches": microbatches}))
+        with jax.set_mesh(setup.mesh):
+            return bytes_by_axis(setup.training.lower().compile(), setup.mesh).total()
+
+    assert sent(4) == pytest.approx(sent(2), rel=0.01)
 
 
 # Random models, with nothing stated but the plan --------------------------------------------------

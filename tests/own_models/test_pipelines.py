@@ -1,6 +1,7 @@
 """A user's model in a pipeline computes what it computes in plain Flax on one device."""
 
 import difflib
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
@@ -318,7 +319,7 @@ def test_a_loop_over_blocks_on_stages_updates_the_statistics_of_each():
 
     def buffers_on(mesh):
         single = run_step_of(model, mesh)
-        single.plan.microbatches = 2
+        single.passes = replace(single.passes, microbatches=2)
         with jax.set_mesh(single.mesh):
             state, _ = single.jit(single.update)(single.init(), token_batch(per_token=False))
         return jax.device_get(state.buffers)

@@ -81,6 +81,9 @@ MIXED = {
     "capacity": with_capacity,
     "neighbor": lambda x, w: jnp.roll(x, 1, 0),
     "first": lambda x, w: x - x[:1],
+    "size": lambda x, w: x / len(x),
+    "position": lambda x, w: x + jnp.arange(len(x))[:, None, None],
+    "table": lambda x, w: x + np.arange(len(x), dtype="f4")[:, None, None],
     "misread": lambda x, w: x.reshape(6, -1, 4).swapaxes(0, 1),
     "in a loop": lambda x, w: jax.lax.fori_loop(0, 2, lambda _, x: x - x.mean(0), x),
     "sorted and centered": lambda x, w: by_expert(x - x.mean(0), w),
@@ -90,8 +93,9 @@ MIXED = {
 
 
 def cause_in(function):
-    program = make_jaxpr(function)(np.ones((2, 6, 4), "f4"), np.ones((4, 4), "f4"))
-    return unproven_row(program, batch=[0], rows=2)
+    weight = np.ones((4, 4), "f4")
+    programs = [make_jaxpr(function)(np.ones((rows, 6, 4), "f4"), weight) for rows in (2, 4)]
+    return unproven_row(*programs, batch=[0], rows=2)
 
 
 @pytest.mark.parametrize("name", SEPARATE)

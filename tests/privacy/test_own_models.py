@@ -23,6 +23,7 @@ from research.runs.preparation.privacy_releases import EXAMINED
 from research.runs.storage.guarantee import judge
 from research.tools.checks import Trial
 from research.tools.checks.training import examples_have_bounded_influence
+from tests.own_models.axes import Built
 
 X = np.random.default_rng(0).normal(size=(24, 4, 3)).astype(np.float32)  # [examples, time, width]
 Y = np.arange(24) % 2
@@ -210,6 +211,8 @@ MIXING = {
     "centered": lambda x: x - x.mean(0),
     "faint": lambda x: x - 1e-4 * x.mean(0),  # too little for a comparison of gradients
     "rolled": lambda x: x * jax.numpy.roll(x, 1, 0),  # no statistic of the batch shows it
+    "counted": lambda x: x / len(x),
+    "numbered": lambda x: x * np.arange(len(x))[:, None, None],
 }
 
 
@@ -218,6 +221,19 @@ def test_a_model_that_mixes_examples_is_not_trained_on_single_ones(monkeypatch, 
     monkeypatch.setitem(IDIOMS, name, MIXING[name])
     with pytest.raises(UserError, match="mixes the examples of a batch at .*test_own_models.py"):
         research.Stepper(experiment(Model(name)))
+
+
+class WithExperts(nnx.Module):
+    def __init__(self, rngs):
+        self.mixture = research.layers.MixtureOfExperts(3, 4, 2, rngs=rngs)
+        self.head = nnx.Linear(3, 2, rngs=rngs)
+
+    def __call__(self, x):
+        return self.head(self.mixture(x).mean(1))
+
+
+def test_a_model_with_our_experts_is_trained():
+    assert "with DPSGD at step 0" in repr(research.Stepper(experiment(Built(WithExperts))))
 
 
 def test_a_model_whose_examples_no_proof_follows_is_trained(monkeypatch):

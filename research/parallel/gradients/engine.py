@@ -1,7 +1,7 @@
 """The gradient of any pure loss on a mesh. Steps, `research.shard` and runs all get theirs here.
 
     engine = engine.divided(call)                      chooses one of the ways in ways.py
-    result, gradients = engine(call, backward=True)
+    result, gradients, direct = engine(call, backward=True)
 
 The engine takes and returns the weights in its `StoredLayout`. A run states that layout, and a step
 infers it. Either one says how its loss reads the listed weights.
@@ -18,7 +18,6 @@ from itertools import compress, count
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 
 from research.base import Tree
 from research.parallel.gradients.planned import (
@@ -54,7 +53,6 @@ from research.parallel.pipelines.parts import ModelLayers, total_of
 from research.parallel.pipelines.pipeline import OVERWRITTEN, Batch
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import RewriteSettings
-from research.parallel.spmd.fsdp import placed_like
 
 
 class LossCall(NamedTuple):
@@ -74,13 +72,8 @@ class LossCall(NamedTuple):
     """Frozen weights among the `others` that are not `stored`, such as DPO's reference model."""
     is_sum: bool = False
     """Whether the loss takes any number of examples, and all its results are sums over them."""
-
-
-class Outcome(NamedTuple):
-    """The result of a loss, and after a backward pass the gradient of each weight."""
-
-    result: Tree
-    gradients: Tree
+    is_separable: Callable[[], bool] = lambda: False
+    """Returns whether such a loss is known to keep its examples apart without its kernels."""
 
 
 @dataclass(frozen=True)
@@ -98,8 +91,9 @@ class Engine:
     """The repeated layers, if they run in a scan or on stages."""
     stages: Stages | None = None
     keeps_sent_dtypes: bool = False
+    """Whether the model accepts its parameters in the dtypes in which ZeRO has sent them."""
     in_bucket: bool = False
-    """See `Division` for these two."""
+    """Whether devices along `data` should join their small gradients in one message."""
     way: Way = Way()
     """The way that `divided` has chosen."""
 
@@ -121,6 +115,9 @@ class Engine:
             way = Way(obstacle=SCALES)
         else:
             way = self._proven_way(call)
+        # On a mesh, the proof may end at a kernel, as at that of our embedding or our experts.
+        if not way.is_separable and call.is_separable():
+            return Way(self.microbatches, is_separable=True)
         if self.microbatches == 1:  # only the bucket has asked for parts
             return way if way.is_separable else Way()
         # The user may have stated what no proof can show.
@@ -147,21 +144,14 @@ class Engine:
         layers = None if self.layout.layers.stay_on_stages else self.layers
         return replace(self, stages=None, layers=layers)
 
-    def __call__(self, call: LossCall, backward: bool) -> Outcome:
-        """Returns the results of the loss, and after a `backward` pass its stored gradient."""
+    def __call__(self, call: LossCall, backward: bool) -> Differentiated:
+        """Returns the results of the loss, and after a `backward` pass its gradient."""
         padding = OUTERMOST.value.padding
         if padding is Padding.COMPUTED:
-            result, gradients, direct = self._by_way(call, backward)
-        elif padding is Padding.PROBED:
-            result, gradients, direct = as_loss(partial(self._probed, call))
-        else:
-            result, gradients, direct = as_loss(partial(self._by_way, call, backward))
-        if not backward:
-            return Outcome(result, None)
-        if direct is not None:
-            direct = placed_like(self.layout.layers.stored(direct), self.layout.shards)
-            gradients = jax.tree.map(jnp.add, gradients, direct)
-        return Outcome(result, gradients)
+            return self._by_way(call, backward)
+        if padding is Padding.PROBED:
+            return as_loss(partial(self._probed, call))
+        return as_loss(partial(self._by_way, call, backward))
 
     def _probed(self, call: LossCall) -> Differentiated:
         """Marks what the lists need, and returns values of the right types."""

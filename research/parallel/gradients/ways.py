@@ -4,7 +4,8 @@
     by a plan     `microbatches/` has proven what runs before, in and after the parts
     by calls      the loss is a sum that accepts any number of examples, so each part calls it
 
-Only a statement allows calls: that of a run about our own models, or the user's.
+Only a run's loss allows calls. It gets them if the run knows its examples to be independent, or if
+the user has accepted that each microbatch is computed alone.
 """
 
 from dataclasses import dataclass, replace
@@ -33,7 +34,7 @@ class Mixing(Enum):
     """Whether a microbatch may compute layers that mix examples, as if it were the batch."""
 
     ABSENT = auto()
-    """The loss is known to add up examples that never meet."""
+    """The loss is known to add up independent examples."""
     ALSO_IN_LOSS = auto()
     """The user wants the loss itself to see one microbatch at a time."""
     ACCEPTED = auto()

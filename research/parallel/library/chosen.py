@@ -211,7 +211,7 @@ def _start(
     except UserError as error:
         log(f"{plan} is not timed: {error}")
         return None
-    return partial(trial.start, batch)
+    return silenced()(partial(trial.start, batch))
 
 
 def _question(problem: Problem, choice: Choice) -> list[object]:

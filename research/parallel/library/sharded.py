@@ -19,7 +19,7 @@ from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.excess_traffic import Needs
 from research.parallel.compiling.memory_budget import Limit
 from research.parallel.dimensions.work import work_of
-from research.parallel.gradients.engine import Engine, Outcome
+from research.parallel.gradients.engine import Engine
 from research.parallel.gradients.padding_probe import is_worth_probing
 from research.parallel.gradients.ways import Mixing
 from research.parallel.jaxprs.rewriting import Note
@@ -30,7 +30,7 @@ from research.parallel.layer_stacks.stored_layout import StoredLayers, StoredLay
 from research.parallel.library.checking.comparison import Pair, tolerance_of
 from research.parallel.library.choice.choosing import Problem
 from research.parallel.library.losses.frozen_layers import frozen_layers
-from research.parallel.library.losses.sharded_loss import ShardedLoss
+from research.parallel.library.losses.sharded_loss import Outcome, ShardedLoss
 from research.parallel.library.losses.single_examples import (
     on_devices_when_mapped,
     split_when_mapped,

@@ -50,6 +50,11 @@ class RowSums:
     @property
     def reads_positions(self) -> bool:
         """Whether an example's term depends on its place in the batch, as with `arange(n)`."""
-        bodies = [body for step in all_steps(self.program.steps) for body in step.bodies]
-        selections = (value for each in (self.program, *bodies) for value in each.selections)
-        return any(isinstance(value.form, Split) for value in selections)
+        return bool(row_selections(self.program))
+
+
+def row_selections(program: Program) -> list[Value]:
+    """Returns the whole arrays of which a part reads its own rows."""
+    bodies = [body for step in all_steps(program.steps) for body in step.bodies]
+    selections = (value for each in (program, *bodies) for value in each.selections)
+    return [value for value in selections if isinstance(value.form, Split)]

@@ -316,7 +316,7 @@ PASSES: tuple[Pass, ...] = (
     Pass(
         "owners of matrices",
         Stage.STEP,
-        [Need("Reigen's own `jit`", lambda s: s.shards)],
+        [Need("an update in Reigen's own `jit`", lambda s: s.shards)],
         finish=lambda s, program: with_owners(s.shards, program),
     ),
     OFFLOADING,

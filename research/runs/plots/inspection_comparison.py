@@ -16,7 +16,7 @@ from research.errors import UserError
 from research.hosts.system.hardware import hardware_of
 from research.runs.plots.console import Answer, Fold, as_html, time_text
 from research.runs.plots.picture import Picture
-from research.runs.plots.placement import PlacedModel, model_placement
+from research.runs.plots.placement import ModelOnMesh, model_placement
 
 MAX_DIFFERENCES = 4
 """Number of settings in a name."""
@@ -64,8 +64,8 @@ class MeshComparison:
         results = zip(self._names, (step.result for step in self._steps), strict=True)
         return {name: result for name, result in results if isinstance(result, Inspection)}
 
-    def _models(self) -> list[PlacedModel]:
-        return [PlacedModel(x.mesh, x.placed, name) for name, x in self._inspections().items()]
+    def _models(self) -> list[ModelOnMesh]:
+        return [ModelOnMesh(x.mesh, x.placed, name) for name, x in self._inspections().items()]
 
     def _answer(self) -> Answer:
         inspections = self._inspections()

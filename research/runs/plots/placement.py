@@ -49,7 +49,7 @@ def copies(mesh: Mapping[str, int], split: Sequence[str], stage: int | None = No
     return devices.reshape(-1, math.prod(parts[:-1]), parts[-1])
 
 
-class PlacedModel(NamedTuple):
+class ModelOnMesh(NamedTuple):
     """The `ParameterSharding`s of a model on a mesh."""
 
     mesh: Mapping[str, int]
@@ -59,9 +59,9 @@ class PlacedModel(NamedTuple):
 
 @styled
 def model_placement(models: Sequence[tuple[Any, ...]]) -> Picture:
-    """Draws the largest parameters of `models`, in pairs. Each has the fields of `PlacedModel`."""
+    """Draws the largest parameters of `models`, in pairs. Each has the fields of `ModelOnMesh`."""
     panels = []
-    for model in (PlacedModel(*fields) for fields in models):
+    for model in (ModelOnMesh(*fields) for fields in models):
         groups = [*alike(model.placed).items()]
         rows: Any = {name: (g[0].shape, g[0].split, None) for name, g in groups[:MAX_ARRAYS]}
         rest = sum(len(group) for _, group in groups[MAX_ARRAYS:])

@@ -12,13 +12,19 @@ from research.errors import UserError
 from research.hosts.group.log import inform, spinner
 from research.hosts.group.processes import on_process_0
 from research.models.wrapping.any_module import batch_multiple
-from research.parallel.jaxprs.rewriting import place_of
+from research.parallel.jaxprs.rewriting import PACKAGE, caller_of, place_of
 from research.parallel.local_steps.statistics import Statistics
 from research.privacy.accounting import UNBOUNDED_INFLUENCE
 from research.recipe import RunStep
 from research.run_folder.storage.folder import RunFolder
 from research.runs.migrations.unexamined_steps import faults_of_earlier_steps
-from research.runs.preparation.setup import ROUNDING, RunSetup, change_by_exchange, random_batches
+from research.runs.preparation.setup import RunSetup
+from research.runs.preparation.single_examples import (
+    ROUNDING,
+    change_by_exchange,
+    change_by_single_examples,
+    random_batches,
+)
 
 
 def check_influence(setup: RunSetup) -> None:
@@ -40,7 +46,7 @@ def check_influence(setup: RunSetup) -> None:
 
 def _mixes_examples(single: RunStep) -> bool:
     """Returns whether a model certainly mixes its examples. Where no proof keeps them apart, the
-    analysis of private steps must show it, or else two batches that exchange examples."""
+    analysis of private steps must show it, or else the gradients of random examples."""
     built = single.built
     if batch_multiple(built.shapes) > 1:
         return True
@@ -48,10 +54,14 @@ def _mixes_examples(single: RunStep) -> bool:
         return False
     twin = built.traced(built.call, 2 * built.rows)
     outputs = Statistics(built.trace(True).program, twin.program, growth=2).outputs
-    if any(output.mixed_at for output in outputs):
+    callers = (caller_of(equation) for output in outputs for equation in output.mixed_at)
+    if not all(caller.startswith(PACKAGE) for caller in callers):  # the laws test our layers
         return True
+    batches = random_batches(built.specification)
     with jax.set_mesh(single.mesh):
-        return change_by_exchange(single, random_batches(built.specification)) > ROUNDING
+        if built.traits.draws:  # the noise of a batch differs from that of its single examples
+            return change_by_exchange(single, batches) > ROUNDING
+        return change_by_single_examples(single, batches[0]) > ROUNDING
 
 
 def note_faults_of_model(setup: RunSetup, folder: RunFolder) -> None:

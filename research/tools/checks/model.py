@@ -17,7 +17,8 @@ from research.losses import FunctionLoss
 from research.models.model import inputs_of
 from research.models.wrapping.any_module import forward, linen_streams
 from research.models.wrapping.batch_invariance import recording_streams
-from research.runs.preparation.setup import check_trainable, dependence
+from research.runs.preparation.setup import check_trainable
+from research.runs.preparation.single_examples import dependence
 from research.tools.checks.trial import Trial, first_steps, same_bits
 
 TOLERANCE = 1e-3

@@ -6,13 +6,14 @@ frozen, and lists their gradients again.
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from research.base import Tree
 from research.base.configuration import divisors
-from research.parallel.gradients.engine import Engine, LossCall, Outcome
+from research.parallel.gradients.engine import Engine, LossCall
 from research.parallel.gradients.planned import sharded_as_batch
 from research.parallel.gradients.step import SummedFunction, Weights
 from research.parallel.gradients.ways import Mixing
@@ -35,6 +36,13 @@ from research.parallel.rewrites.order import types_of_weights
 from research.parallel.spmd.fsdp import placed_like, whole_parameters
 from research.parallel.spmd.layout import constrain_only, num_parts
 from research.parallel.spmd.mesh import platform
+
+
+class Outcome(NamedTuple):
+    """The result of a function, and the gradient of each weight (empty after a forward pass)."""
+
+    result: Tree
+    gradients: list[jax.Array]
 
 
 @dataclass(frozen=True)
@@ -119,11 +127,14 @@ class ShardedLoss:
         ):
             return self.fallback(backward, *arguments)
 
-        result, stacked = engine(call, backward)
+        result, stacked, direct = engine(call, backward)
         if not backward:
             return Outcome(result, [])
         stacked = placed_like(stacked, engine.layout.shards)
-        return Outcome(result, _as_list(self.nesting, stacked, arguments.weights))
+        gradients = _as_list(self.nesting, stacked, arguments.weights)
+        if direct is not None:  # as a stack, it would be one more copy of the layers
+            gradients = jax.tree.map(jnp.add, gradients, self.nesting.flattened(direct))
+        return Outcome(result, gradients)
 
     def _call(self, arguments: Arguments, frozen: FrozenLayers, layout: StoredLayout) -> LossCall:
         examples = arguments.batch

@@ -1,4 +1,4 @@
-"""Gives each matrix of a user's optimizer an owner, as runs do for their own Muon.
+"""Gives each matrix of a user's optimizer an owner, in a step and in a run.
 
     for each layer:                       s = stack of all g                 [layers, m/f, n]
         u = newton_schulz g        ->     s = all-to-all s                   [layers/f, m, n]
@@ -8,7 +8,7 @@
 Left alone, XLA splits each matmul of the iteration, and sends the matrix and its Gram matrix every
 time. A *job* is a loop, a call or a decomposition whose only large operand is shaped like a weight,
 and which multiplies that matrix with itself or decomposes it. No name of an optimizer counts.
-`vmap` and constraints keep every value, so a doubtful job can cost only time.
+`vmap` and constraints keep every value, so a doubtful job can cost only time and messages.
 """
 
 import math
@@ -123,14 +123,16 @@ def _in_program(specs: Specs, program: Jaxpr) -> Jaxpr:
 
 def _in_bodies(specs: Specs, equation: JaxprEqn) -> JaxprEqn:
     """Returns a loop, a call or a condition with owners, as for `MultiSteps` or a scan of steps."""
-    if equation.primitive.name not in (*PLAIN_CALLS, *CONTROL_FLOW) or _has_owners(equation):
+    if equation.primitive.name not in (*PLAIN_CALLS, *CONTROL_FLOW) or _is_left_alone(equation):
         return equation
     return with_bodies(equation, partial(_in_program, specs))
 
 
-def _has_owners(equation: JaxprEqn) -> bool:
-    """Returns whether one of our optimizers has sent the operands to their owners already."""
-    return AT_OWNERS in jax_internals.scopes_of(equation)
+def _is_left_alone(equation: JaxprEqn) -> bool:
+    """Returns whether one of our optimizers has sent the operands to their owners already, or the
+    equation belongs to the passes of the model, which gather their weights anyway."""
+    scopes = jax_internals.scopes_of(equation)
+    return AT_OWNERS in scopes or "jvp(" in scopes
 
 
 def _as_job(specs: Specs, equation: JaxprEqn) -> _Job | None:
@@ -150,7 +152,7 @@ def _as_job(specs: Specs, equation: JaxprEqn) -> _Job | None:
         return None
     inner = {each.primitive.name for body in bodies for each in equations_of(body)}
     is_sharded = inner & {"sharding_constraint", "shard_map"}  # by our passes, or by the user
-    if is_sharded or _has_owners(equation):
+    if is_sharded or _is_left_alone(equation):
         return None
     if jax_internals.mesh_of(equation) != jax.sharding.get_abstract_mesh():
         return None

@@ -45,14 +45,15 @@ def setup_of(mesh, **settings):
     return prepare(experiment, mesh.build(jax.devices("cpu")[: mesh.named_devices]))
 
 
-def test_all_facts_come_from_one_trace_and_a_step_takes_one():
+def test_all_facts_come_from_few_traces_and_a_step_takes_one():
     CALLS.clear()
     setup = setup_of(research.MeshConfig(data=1))
     single = setup.training.engine.single
     check_module(single)
     assert single.built.separates_examples() and single.descriptions and not single.keeps_statistics
-    # Before a run's step exists, one trace fits the loss. One more lists the rewritten patterns.
-    assert sorted(CALLS) == [2, 2, 8]
+    # Before a run's step exists, one trace fits the loss. Two show that the examples
+    # stay apart, and one more lists the rewritten patterns.
+    assert sorted(CALLS) == [2, 2, 2, 4, 8]
     CALLS.clear()
     with jax.set_mesh(setup.mesh):
         setup.training.lower()
