@@ -36,7 +36,7 @@ from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import BatchLayout, abstract, shared_batch
 from research.privacy import Account
 from research.recipe import Batch, StepMetrics, num_rows
-from research.recipe.evaluation.one_model import affordable_rows, evaluates_microbatches
+from research.recipe.evaluation.one_model import affordable_rows, keeps_batches_whole
 from research.recipe.evaluation.totals import Sums, evaluate, sums_of
 from research.recipe.objectives import parts_of_evaluation
 
@@ -282,7 +282,7 @@ class Training:
         layout, single = self.evaluation_layout, self.engine.single
         if layout.count <= self.rows_at_once or single.built.loss.compares_examples:
             return layout
-        if evaluates_microbatches(single) or single.built.loss.is_unproven:
+        if keeps_batches_whole(single) or single.built.loss.is_unproven:
             return layout
         devices = layout.count // layout.sharding.shard_shape((layout.count,))[0]
         if self.setup.mesh.shape["stage"] > 1:  # a pipeline divides each part again

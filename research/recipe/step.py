@@ -324,12 +324,12 @@ class RunStep:
         keys = jax.vmap(lambda row: jax.random.fold_in(key, row))(rows)
         batch = batch | {"keys": constrain(keys, "batch")}
         self.skips_padding |= capacity_of_losses() is not None
-        passes = partial(in_parts, self.built, self.passes, parameters, buffers, batch)
+        of_objective = partial(in_parts, self.built, self.passes, parameters, buffers, batch)
         loss = self.built.loss
         if isinstance(loss, Turns) and (self.passes.stages or self.plan.microbatches > 1):
-            total, (sums, buffers) = loss.one_by_one(passes, empty_sums(parameters), buffers)
+            total, (sums, buffers) = loss.one_by_one(of_objective, empty_sums(parameters), buffers)
         else:
-            total, (sums, buffers) = passes(loss, backward=True)
+            total, (sums, buffers) = of_objective(loss, backward=True)
         total = zeros_if_fixed(total, self.fixed)
         scale = 1 / divisor(sums.totals.targets)  # multiplication is faster than division
 

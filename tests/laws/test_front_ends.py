@@ -224,15 +224,11 @@ def test_a_decomposition_in_the_model_gets_no_owners():
 
 
 class WithOurLayers(Network):
-    """On a mesh, no proof follows the examples through the kernel of the experts."""
-
-    def __init__(self, rngs):
-        super().__init__(rngs)
-        self.mixture = research.layers.MixtureOfExperts(WIDTH, WIDTH, 4, rngs=rngs)
+    """On a mesh, no proof follows the examples through the kernel of the lookup."""
 
     def __call__(self, tokens):
-        x = self.embed(tokens)
-        return self.head(x + self.mixture(x))
+        x = research.layers.embed_tokens(self.embed.embedding, tokens, jnp.float32)
+        return self.head(self.layers[0](x))
 
 
 def test_a_model_with_our_layers_sends_its_gradients_once_for_all_microbatches():

@@ -305,8 +305,7 @@ def test_the_choice_counts_all_logits_if_no_pass_takes_them_in_chunks(options):
         choice = choice_on_h100s(head_loss, floats(8, 2**17), floats(8, 2**16, 8), **options)
         return choice.formulas.estimate(Plan(data=8)).activation_bytes
 
-    of_logits = 4 * 2**16 * 2**17  # a device has one row
-    assert activation_bytes(**options) >= of_logits
+    assert activation_bytes(**options) > activation_bytes()
 
 
 def test_a_large_table_is_not_gathered():

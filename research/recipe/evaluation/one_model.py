@@ -23,7 +23,7 @@ def evaluated_totals(step: RunStep, parameters: Tree, buffers: Tree, batch: Batc
     """Returns the totals of an evaluation over `batch`."""
     built = step.built
     is_sum = not (built.has_own_objective or built.loss.may_compare_examples)
-    has_parts = step.passes.stages is not None or evaluates_microbatches(step)
+    has_parts = step.passes.stages is not None or keeps_batches_whole(step)
     if not (is_sum and has_parts and num_rows(batch) % step.plan.microbatches == 0):
         sums, _ = at_once(built, step.passes, parameters, buffers, batch, train=False)
         return sums.totals
@@ -55,7 +55,7 @@ def totals_of_each(step: RunStep, parameters: Tree, buffers: Tree, batch: Batch)
     return rewritten(of_each, built.structure, (parameters, built.frozen.values), batch)
 
 
-def evaluates_microbatches(step: RunStep) -> bool:
+def keeps_batches_whole(step: RunStep) -> bool:
     """Returns whether the model may mix examples in evaluation too, so that its batches must not be
     cut into smaller ones."""
     if step.plan.microbatches == 1 or step.built.loss.may_compare_examples:
