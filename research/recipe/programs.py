@@ -60,6 +60,7 @@ def telling_step(function: Function) -> Function:
 
 def _on_host(out_shardings: Tree, results: Tree) -> list[NamedSharding | None]:
     """Returns the sharding of each result that belongs on the host. `jax.jit` places the others."""
+    structure: Tree
     shardings, structure = jax.tree.flatten(out_shardings, is_leaf=lambda node: node is None)
     targets: list[NamedSharding | None] = []
     for sharding, subtree in zip(shardings, structure.flatten_up_to(results), strict=True):
