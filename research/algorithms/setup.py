@@ -1,4 +1,4 @@
-"""What an algorithm gets from a run: the settings, the data, and the step of one model."""
+"""Give an algorithm the settings and the data of a run, and the step of one model."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""What a run states to the compiler about its model: the stored layout, the stages and the passes.
+"""State the stored layout, the stages and the passes of the model of a run to the compiler.
 
 A step infers the same from a trace of its loss. A run reads it from the annotations of its module,
 and from the settings that it stores.

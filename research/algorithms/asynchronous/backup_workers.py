@@ -70,7 +70,8 @@ class BackupWorkers(AsynchronousAlgorithm):
             )
 
     def engine(self, setup: Setup) -> "BackupWorkersEngine":
-        single, needed = setup.run_step(), self.workers - self.backup
+        single = setup.run_step()
+        needed = self.workers - self.backup
         sent = SentPart.of(single)
         round_trip = self.round_trip_seconds(2 * sent.size(single.shards))
         timeline = BackupTimeline(self.durations, self.workers, needed, setup.seed, round_trip)

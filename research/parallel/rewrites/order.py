@@ -123,7 +123,7 @@ class Need(NamedTuple):
 
 
 class CostEffects(NamedTuple):
-    """What the passes change in the cost of a loss. The choice of a plan reads it.
+    """The passes change the cost of a loss in these ways, which the choice of a plan reads.
 
     It sees neither a batch nor an update, so it leaves out skipped padding and sparse rows.
     """

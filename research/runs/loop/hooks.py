@@ -400,7 +400,8 @@ def results_of(
 ) -> dict[str, float | Medium]:
     """Calls `function` with the trained module. Its random numbers are the same each time."""
     engine, who = setup.training.engine, f"on_evaluation {described(function)}"
-    modules, infers = engine.modules(state), switches_fields(engine.single.built.loss, train=False)
+    modules = engine.modules(state)
+    infers = switches_fields(engine.single.built.loss, train=False)
 
     def call(held: Any, step: jax.Array, key: jax.Array) -> Any:
         modules = list(held) if engine.is_ensemble else [held]

@@ -205,7 +205,8 @@ class Probe:
 
     def _gradient(self, model: TrainState, batch: Batch) -> tuple[Tree, jax.Array]:
         parameters, buffers = model.parameters, model.buffers
-        batches, key = self.engine.plain_batches(batch), self.single.key(model.step)
+        batches = self.engine.plain_batches(batch)
+        key = self.single.key(model.step)
         count, rows = jax.tree.leaves(batches)[0].shape[:2]
         examples = jnp.sum(~batches["padding"]) if "padding" in batches else jnp.int32(count * rows)
         if count == 1:
@@ -227,7 +228,8 @@ class Probe:
 
     def shardings(self) -> "pandas.DataFrame":
         """Returns a row for each parameter of one model: how the mesh splits it."""
-        trained, sizes = by_name(self.single.abstract_state.parameters), self.single.mesh.shape
+        trained = by_name(self.single.abstract_state.parameters)
+        sizes = self.single.mesh.shape
         leaves = trained | by_name(self.single.built.frozen.abstract)
 
         def row(name: str, leaf: Any) -> dict[str, Any]:

@@ -120,7 +120,8 @@ def change_by_exchange(single: RunStep, batches: tuple[Batch, Batch]) -> float:
         difference = optax.tree.norm([g[0] + g[1] - g[2] - g[3] for g in four])
         return jnp.divide(difference, optax.tree.norm([g[0] + g[1] for g in four]) + 1e-30)
 
-    state, compiled = single.init(), single.jit(change)
+    state = single.init()
+    compiled = single.jit(change)
     stacked = jax.tree.map(lambda *leaves: np.stack(leaves), *batches, *exchanged(*batches))
     steps = range(sum(turn.steps for turn in getattr(single.built.loss, "turns", ())) or 1)
     shares = [compiled(state._replace(step=jnp.int32(step)), stacked) for step in steps]

@@ -50,11 +50,13 @@ def examples_have_own_noise(trial: Trial) -> Iterator[str]:
     copies = jax.tree.map(lambda leaf: np.repeat(leaf, 8, axis=0), trial.examples(1))
 
     def outputs(model: Any, key: jax.Array) -> list[jax.Array]:
-        module, keys = single.module(*model), jax.random.split(key, 8)
+        module = single.module(*model)
+        keys = jax.random.split(key, 8)
         return jax.tree.leaves(forward(module, inputs_of(module, copies), train=True, keys=keys)[0])
 
     with jax.set_mesh(trial.alone.mesh):
-        model, compiled = jax.jit(single.start)(), single.jit(outputs)
+        model = jax.jit(single.start)()
+        compiled = single.jit(outputs)
         with recording_streams() as requests:
             first, second = (jax.device_get(compiled(model, jax.random.key(n))) for n in (0, 1))
     # Other streams may be meant for the whole batch, as noise on the weights is.

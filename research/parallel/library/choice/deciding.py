@@ -10,7 +10,7 @@ from research.parallel.library.choice.timing import TIMED, Start, Times, describ
 
 
 class Trials(NamedTuple):
-    """What a front end can do with a plan. It raises UserError for one that its loss refuses."""
+    """A front end tries a plan with these calls, and raises UserError if its loss refuses it."""
 
     name: Callable[[Plan], str]
     """Returns the plan in the front end's spelling."""
