@@ -231,7 +231,8 @@ def end_with_traceback(
     lost = explain_lost_process(error)
     first = _announce(lost or message, 1)
     is_cause = first.process == _process() or first.message == message[:MAX_MESSAGE]
-    if is_cause and not lost:
+    is_from_background = str(error) == first.message  # `check` has raised it in any place
+    if is_cause and not lost and not is_from_background:
         sys.__excepthook__(kind, error, traceback)
     else:
         print(f"error: {first}", file=sys.stderr, flush=True)

@@ -16,8 +16,9 @@ from types import FrameType
 from typing import NamedTuple
 
 from research.base.outages import reasons_to_give_up
+from research.base.threads import in_background
 from research.errors import Interrupted, Preempted
-from research.hosts.group import processes
+from research.hosts.group import failures, processes
 from research.hosts.launcher.signals import SIGNALS, WARNINGS, handled
 from research.hosts.launcher.supervision import GROWTH, dumps_stacks
 
@@ -27,8 +28,9 @@ BY_CALLBACK = "callback "
 BY_BREAK = "the loop has ended early"
 """Reason for the end of a run whose user has left their own loop."""
 
-AGREEMENT_SECONDS = 60
-"""Time that the processes have to agree on the step at which they stop."""
+AGREEMENT_SECONDS = 30
+"""Time that the processes have to agree on the step at which they stop. A thread answers for each
+process, also during a step or a compilation, so a process that stays silent counts as lost."""
 
 WORKER_CHECK_SECONDS = 0.5
 """Time between two checks for dead workers, while a run that has got a signal waits for a batch."""
@@ -194,7 +196,7 @@ class StopRequest:
 
     1. In each process, a thread waits until the key `reason` appears in the coordination service.
        This costs a step nothing: `reached` takes a lock and compares two numbers.
-    2. A process that got a signal writes `reason` in its next call of `reached`.
+    2. A process that gets a signal writes `reason` at once, since it may be waiting for a dead one.
     3. All threads wake and *hold the lock*. Each publishes the last step or `stop_point` after
        which its process continued. Process 0 publishes the latest of these points, and all stop at
        the next one. Then the threads release the lock.
@@ -223,9 +225,10 @@ class StopRequest:
         self._check_stuck: Callable[[], None] = lambda: None
 
     def __enter__(self) -> "StopRequest":
-        self._previous = self._handlers.enter_context(_Listeners.joined(self._on_signal))
         if processes.count() > 1:
+            processes.barrier("stop request")  # a process that is still loading cannot answer
             self._agreement = _Agreement(self)
+        self._previous = self._handlers.enter_context(_Listeners.joined(self._on_signal))
         reasons_to_give_up.append(self.is_overdue)
         self._handlers.callback(reasons_to_give_up.remove, self.is_overdue)
         return self
@@ -233,7 +236,7 @@ class StopRequest:
     def __exit__(self, *exception: object) -> None:
         self._handlers.close()
         if self._agreement is not None:
-            self._agreement.close()
+            self._agreement.propose("over")
         # The handler of submitit requeues the job. Now its state is saved.
         for number in dict.fromkeys(self.signals):
             if number in WARNINGS and callable(handler := self._previous.get(number)):
@@ -253,7 +256,7 @@ class StopRequest:
     def reached(self, step: int) -> bool:
         """Returns whether to stop after this step. The answer is the same on every process.
 
-        Raises RuntimeError if a process did not answer in time.
+        Raises RunError if a process did not answer in time.
         """
         return self._reason_at(_Point(step)) is not None
 
@@ -355,6 +358,8 @@ class StopRequest:
         self._signaled_at = min(self._signaled_at, time.monotonic())
         self.signals.append(number)
         self.ask(signal.Signals(number).name)
+        if self._agreement is not None:
+            in_background(self.is_agreed)
         self._check_stuck()
 
 
@@ -367,67 +372,59 @@ class _Agreement:
         self.request = request
         self.client = processes.rendezvous().client
         self.prefix = f"research/stop/{next(self._numbers)}"
-        self.published = False
         self.lock = threading.Lock()
         self.passed = _Point(-1)  # last point after which this process continued
         self.stop_after: _Point | None = None
         self.reason: str | None = None  # the same on all processes
-        self.failure: Exception | None = None
         self.thread = threading.Thread(target=self._wait, name="stop request", daemon=True)
         self.thread.start()
 
     def propose(self, reason: str | None) -> None:
-        if reason is not None and not self.published:
-            self._publish(reason)
-            self.thread.join(AGREEMENT_SECONDS)  # otherwise this process would pass the step
+        """Publishes a `reason`, if there is one, and waits for the agreement."""
+        if reason is None or not self.thread.is_alive():
+            return
+        with contextlib.suppress(RuntimeError):  # another process was faster, or has gone
+            self.client.key_value_set(f"{self.prefix}/reason", reason)
+        self.thread.join(AGREEMENT_SECONDS)  # otherwise this process would pass the step
 
     def reason_at(self, point: _Point, reason: str | None) -> str | None:
         self.propose(reason)
         with self.lock:
-            if self.failure is not None:
-                raise RuntimeError(
-                    f"the processes could not agree on a step to stop at: {self.failure}"
-                ) from self.failure
+            failures.check()
             if self.stop_after is not None and point > self.stop_after:
                 return self.reason
             self.passed = point
             return None
 
-    def close(self) -> None:
-        if self.thread.is_alive():
-            self._publish("over")
-            self.thread.join(AGREEMENT_SECONDS)
-
-    def _publish(self, reason: str) -> None:
-        self.published = True
-        try:
-            self.client.key_value_set(f"{self.prefix}/reason", reason)
-        except RuntimeError as error:
-            if "ALREADY_EXISTS" not in str(error):  # another process wrote a reason first
-                self.failure = error
-
-    def _get(self, key: str, seconds: float = AGREEMENT_SECONDS) -> str:
+    def _get(self, key: str, seconds: float) -> str:
         return self.client.blocking_key_value_get(f"{self.prefix}/{key}", round(seconds * 1000))
 
     def _get_point(self, key: str) -> _Point:
-        return _Point(*json.loads(self._get(key)))
+        return _Point(*json.loads(self._get(key, AGREEMENT_SECONDS)))
 
     def _wait(self) -> None:
         try:
             reason = self._get("reason", seconds=10 * 365 * 86400)
-            if reason == "over":
-                return
-            self.request.announce(reason)
-            with self.lock:
-                self.client.key_value_set(
-                    f"{self.prefix}/passed/{processes.index()}", json.dumps(self.passed)
-                )
-                if processes.is_first():
-                    last = max(
-                        self._get_point(f"passed/{other}") for other in range(processes.count())
-                    )
-                    self.client.key_value_set(f"{self.prefix}/stop_after", json.dumps(last))
-                self.stop_after = self._get_point("stop_after")
+        except RuntimeError:  # the processes have disconnected
+            return
+        if reason == "over":
+            return
+        self.request.announce(reason)
+        with self.lock:
+            try:
+                self.stop_after = self._latest_point()
                 self.reason = reason
-        except Exception as error:
-            self.failure = error
+            except RuntimeError:
+                failures.fail_in_background(
+                    f"another process has ended or hangs, so the run cannot save at {reason}: "
+                    "look at that process's output, and continue from the last checkpoint"
+                )
+
+    def _latest_point(self) -> _Point:
+        """Returns the latest point that any process has passed."""
+        key = f"{self.prefix}/passed/{processes.index()}"
+        self.client.key_value_set(key, json.dumps(self.passed))
+        if processes.is_first():
+            last = max(self._get_point(f"passed/{other}") for other in range(processes.count()))
+            self.client.key_value_set(f"{self.prefix}/stop_after", json.dumps(last))
+        return self._get_point("stop_after")

@@ -73,27 +73,66 @@ processes.barrier(f"only of process {processes.index()}")
 """
 
 
-@pytest.mark.distributed
-def test_a_wait_handles_a_signal_and_names_a_lost_process_in_one_sentence():
+def ends_of_two_processes(script: str) -> list[tuple[int, str]]:
+    """Runs a script in two processes. Returns the status and the error output of each."""
     group = {"RESEARCH_COORDINATOR": f"127.0.0.1:{free_port()}", "RESEARCH_PROCESSES": "2"}
     environment = os.environ | group | {"PYTHONPATH": str(PACKAGE.parent)}
-    first, second = (
+    children = [
         subprocess.Popen(
-            [sys.executable, "-c", WAITING],
+            [sys.executable, "-c", script],
             env=environment | {"RESEARCH_PROCESS": number},
             stderr=subprocess.PIPE,
             text=True,
         )
         for number in "01"
-    )
+    ]
     try:
-        first.communicate(timeout=60)
-        output = second.communicate(timeout=60)[1]
+        outputs = [child.communicate(timeout=60)[1] for child in children]
     finally:
-        first.kill()
-        second.kill()
-    assert (first.returncode, second.returncode) == (75, 1)
+        for child in children:
+            child.kill()
+    return [(child.returncode, output) for child, output in zip(children, outputs, strict=True)]
+
+
+@pytest.mark.distributed
+def test_a_wait_handles_a_signal_and_names_a_lost_process_in_one_sentence():
+    (first_status, _), (second_status, output) = ends_of_two_processes(WAITING)
+    assert (first_status, second_status) == (75, 1)
     assert "error: another process has ended" in output and "Traceback" not in output
+
+
+WAITING_IN_A_RUN = """
+import os, signal, time
+from research.hosts.group import processes, stopping
+stopping.AGREEMENT_SECONDS = 3
+processes.initialize(cpu_devices=1)
+with stopping.StopRequest() as stop:
+    processes.barrier("start")
+    if processes.is_first():
+        time.sleep(1)
+        signal.raise_signal(signal.SIGTERM)
+    else:
+        {other_process}
+    processes.barrier("save")
+    assert stop.reached(0)
+"""
+
+
+@pytest.mark.distributed
+def test_a_signal_ends_the_wait_of_a_run_for_a_killed_process():
+    script = WAITING_IN_A_RUN.format(other_process="signal.raise_signal(signal.SIGKILL)")
+    # JAX's heartbeat must not be what ends the wait.
+    heartbeat = "import os; os.environ['RESEARCH_HEARTBEAT_SECONDS'] = '600'"
+    (status, output), _ = ends_of_two_processes(heartbeat + script)
+    assert status == 1
+    assert "error: another process has ended" in output and "Traceback" not in output
+
+
+@pytest.mark.exhaustive
+@pytest.mark.distributed
+def test_a_run_that_got_a_signal_still_waits_for_a_slow_process():
+    script = WAITING_IN_A_RUN.format(other_process="time.sleep(6)")
+    assert [status for status, _ in ends_of_two_processes(script)] == [0, 0]
 
 
 @pytest.fixture
