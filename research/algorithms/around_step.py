@@ -76,8 +76,9 @@ from research.recipe.stack import stack_copies
 class AlgorithmStep:
     """A step of `research.jit` that trains with an algorithm. Its `init` creates the state."""
 
-    _raises_for_examples = True
-    """Whether an example that fails a guard of the model ends the training."""
+    _is_private = False
+    """Whether the examples are secret. Then a failed guard of the model raises nothing, and no
+    padding is skipped, since either would reveal something about them."""
 
     def __init__(self, step: Jit, algorithm: Algorithm, copies: int | None):
         """The algorithm computes so many `copies` of the model in a call (None: any number)."""
@@ -183,10 +184,6 @@ class AlgorithmStep:
         before = self._with_model(local, state)
         after, outputs = self._engine(local).advance(before, self._engine_batch(local, inputs))
         return self._state_after(local, state, after), outputs
-
-    def _may_skip_padding(self, local: LocalStep) -> bool:
-        """Returns whether local steps run outside of any `vmap`."""
-        return False
 
     def _mean_trips(self, local: LocalStep, inputs: Inputs) -> float:
         """Returns the mean length of the program's loop that follows the data, if it has one."""
@@ -527,9 +524,9 @@ class AlgorithmStep:
             tolerance=local.plan.tolerance,
             limit=local.plan.limit,
             notes=local.plan.notes,
-            may_skip_padding=local.plan.may_skip_padding and self._may_skip_padding(local),
+            may_skip_padding=local.plan.may_skip_padding and not self._is_private,
             step_of_replica=step_of_replica,
-            has_checks=local.plan.has_checks and self._raises_for_examples,
+            has_checks=local.plan.has_checks and not self._is_private,
             checked_steps=on_each_batch,
         )
         stated = self._step._of_jax

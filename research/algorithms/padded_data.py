@@ -41,7 +41,7 @@ def saving_of_run(single: RunStep, train: Source, rows: int) -> Saving:
     sizes = [size for leaf in jax.tree.leaves(shapes) for size in leaf.shape[1:] if size in LENGTHS]
     work = single.built.structure.num_parameters * rows * max(sizes, default=0)
     can_run = mesh.devices.flat[0] in jax.devices() and not single.facts.has_own_mesh
-    if not (can_run and is_worth_probing(work, shapes, mesh, single.built.compute.dtype)):
+    if not (can_run and is_worth_probing(work, shapes, mesh)):
         return Saving(Padding.COMPUTED)
     if not on_process_0(lambda: _looks_padded(_sample(train, FIRST_LOOK))):
         return Saving(Padding.COMPUTED)

@@ -4,6 +4,7 @@ import math
 from dataclasses import replace
 from functools import partial
 from itertools import cycle, starmap
+from unittest.mock import patch
 
 import jax
 import jax.numpy as jnp
@@ -14,14 +15,21 @@ from jax.experimental import io_callback
 import research
 from research.algorithms import DPSGD, DiLoCo, FedAvg, padded_data
 from research.data import IID
+from research.hosts.group.log import forget_printed
+from research.hosts.system.jax_internals import scopes_of
 from research.losses import CrossEntropy
 from research.models.classifiers import BertConfig
 from research.models.kernels import elementwise
+from research.parallel.compiling.deadlocks import REPETITION
+from research.parallel.dimensions.work import work_of
 from research.parallel.gradients import engine, padding_probe
 from research.parallel.gradients.padding_probe import Probe, Saving
+from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.surroundings import Capacities, Capacity, Padding
 from research.parallel.padding import program, steps
+from research.parallel.rewrites.experts import sorted_tokens
 from tests.laws.random_steps.padded import (
+    EXPERTS,
     FORMS,
     HIDING_ATTENTIONS,
     HIDING_HEADS,
@@ -30,6 +38,7 @@ from tests.laws.random_steps.padded import (
     WORDS,
     PaddedLoss,
     batch_of,
+    sorted_experts,
     weights_of,
 )
 from tests.run_folder.test_own_run import open_run
@@ -182,6 +191,8 @@ PLANS = [
     {"mesh": {"fsdp": 2, "tensor": 2}, "microbatches": 2},
     {"mesh": {"data": 2, "fsdp": 2}, "zero": 1},
     {"mesh": {"data": 8}},
+    {"mesh": {"stage": 2}, "microbatches": 2},
+    {"mesh": {"stage": 2, "data": 2}, "microbatches": 2, "schedule": "zb-h1"},
 ]
 
 
@@ -190,6 +201,92 @@ def test_devices_skip_padding_together(monkeypatch, options, capsys):
     monkeypatch.setattr(program, "SHORTEST_FOR_WINDOWS", 0)
     assert_same_results(PaddedLoss("causal keys", "dropout", "preference"), ["left"], **options)
     assert SKIPS in capsys.readouterr().err
+
+
+def masked_mean(values, mask):
+    return (values.sum(-1) * mask).sum() / mask.sum()
+
+
+def padded_inputs():
+    """Returns inputs [8, 64, 8], of which a fifth are real, and their mask."""
+    return np.float32(np.random.default_rng(0).normal(size=(8, 64, 8))), batch_of("right")["mask"]
+
+
+def assert_runs_on_lists(loss, weights, rtol=1e-5, around=lambda gradient: gradient, **options):
+    """Asserts the results of plain JAX, from much less work than a repeated batch would take.
+    Returns all equations."""
+    arguments = weights, *padded_inputs()
+    gradient = around(research.value_and_grad(loss))
+    step = research.jit(lambda *arguments: gradient(*arguments), **{"mesh": {}} | options)
+    expected = jax.jit(around(jax.value_and_grad(loss)))(*arguments)
+    for actual, right in zip(*map(jax.tree.leaves, (step(*arguments), expected)), strict=True):
+        # Lists add in another order, and float32 has seven digits.
+        np.testing.assert_allclose(actual, right, rtol=0, atol=rtol * abs(right).max())
+    program = step.trace(*arguments).jaxpr
+    [repetition] = [
+        equation
+        for equation in equations_of(program)
+        if equation.primitive.name == "cond" and REPETITION in scopes_of(equation)
+    ]
+    as_written = sum(map(work_of, repetition.params["branches"][1].eqns))
+    assert sum(map(work_of, program.eqns)) - as_written < 0.6 * as_written
+    return [*equations_of(program)]
+
+
+def two_layers(weights, x, mask):
+    for matrix in weights:
+        x = x + jnp.tanh(x @ matrix)
+    return masked_mean(x, mask)
+
+
+@pytest.mark.parametrize("adds", exhaustive_after(1, [False, True]))
+@pytest.mark.parametrize("mesh", exhaustive_after(1, [{}, {"expert": 2}, {"data": 2}]), ids=str)
+def test_experts_get_only_the_tokens_that_count(adds, mesh):
+    def loss(weights, x, mask):
+        mixed, _ = sorted_experts(x @ weights["in"], weights["experts"], adds)
+        return masked_mean(mixed, mask)
+
+    with patch.object(sorted_tokens, "_mix", wraps=sorted_tokens._mix) as kernel:
+        assert_runs_on_lists(loss, {"in": EXPERTS[0], "experts": EXPERTS}, mesh=mesh)
+    assert min(len(call.args[1]) for call in kernel.call_args_list) < 8 * 64  # half of all choices
+
+
+def test_the_models_of_a_vmap_skip_padding_together():
+    around = partial(jax.vmap, in_axes=(0, None, None))
+    assert_runs_on_lists(two_layers, [EXPERTS[:3], EXPERTS[1:]], around=around)
+
+
+@pytest.mark.exhaustive
+def test_the_models_of_a_vmap_share_the_windows_of_attention(monkeypatch, void):
+    def of_batches(grad, weights, batches):
+        gradient = grad(lambda w, batch: PaddedLoss("keys")(w, batch, jax.random.key(0))[0])
+        return jax.vmap(gradient, (None, 0))(weights, batches)
+
+    with_capacity(monkeypatch, 0.5, has_windows=True)
+    batches = jax.tree.map(lambda *x: np.stack(x), batch_of("right"), batch_of("left", seed=1))
+    actual = research.jit(partial(of_batches, research.grad), mesh={})(weights_of(0), batches)
+    expected = jax.jit(partial(of_batches, jax.grad))(weights_of(0), batches)
+    # The lists add in another order, and the largest gradients are near 1.
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=0, atol=2e-5), actual, expected)
+    assert void == [False, False]
+
+
+@pytest.mark.parametrize("schedule", exhaustive_after(1, ["1f1b", "zb-h1", "gpipe"]))
+def test_stages_send_only_the_tokens_that_count(schedule):
+    options = {"mesh": {"stage": 2}, "microbatches": 2, "schedule": schedule}
+    assert_runs_on_lists(two_layers, [*EXPERTS[:2]], **options)
+
+
+def test_float8_matmuls_get_only_the_tokens_that_count():
+    def loss(weights, x, mask):
+        layer, head = weights
+        return masked_mean((jnp.tanh(jnp.tile(x, 32) @ layer) @ head) ** 2, mask)
+
+    weights = np.float32(np.random.default_rng(0).normal(0, 1 / 16, (2, 256, 256)))
+    # Float8 has three bits after the point, whose errors partly cancel in the sums.
+    equations = assert_runs_on_lists(loss, [*weights], rtol=2**-3, dtype="float8")
+    results = {(x.aval.size, x.aval.dtype.name) for each in equations for x in each.outvars}
+    assert (8 * 64 // 4 * 256, "float8_e4m3fn") in results
 
 
 @pytest.mark.exhaustive
@@ -284,6 +381,7 @@ def test_a_resume_skips_what_its_run_has_skipped(tmp_path, forms):
 METHODS = {
     "diloco": lambda: DiLoCo(replicas=4, period=1),
     "fedavg": lambda: FedAvg(clients_per_round=2, schedule="scan"),
+    "side by side": lambda: DiLoCo(replicas=4, period=1, schedule="vmap"),
 }
 
 
@@ -298,24 +396,55 @@ def with_and_without_skipping(monkeypatch, capsys, train):
     return printed
 
 
-@pytest.mark.parametrize("method", exhaustive_after(0, [*METHODS]))
-def test_an_algorithm_around_a_step_skips_padding(monkeypatch, capsys, method):
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("method", METHODS)
+def test_an_algorithm_around_a_step_skips_padding(monkeypatch, capsys, method, shards):
     def step(weights, batch):
         gradients, _ = research.grad(PaddedLoss(), has_aux=True)(weights, batch, jax.random.key(0))
         return jax.tree.map(lambda w, g: w - 0.1 * g, weights, gradients)
 
+    if shards > 1:  # the margin for four rows on a device would leave no saving
+        with_capacity(monkeypatch, 0.5)
     # The second replica or client takes other branches, and the third has a short last batch.
     batches = [batch_of(form) for form in ("right", "full", "right", "right")]
     whole = jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
     clients = {0: batches[0], 1: jax.tree.map(lambda rows: rows[::-1][:20], whole)}
-    example, data = (whole, whole) if method == "diloco" else (batches[0], clients)
+    example, data = (batches[0], clients) if method == "fedavg" else (whole, whole)
 
     def train(_):
-        jitted = research.jit(step, algorithm=METHODS[method](), mesh={"replica": 2})
+        mesh = {"replica": 2, "fsdp": shards}
+        jitted = research.jit(step, algorithm=METHODS[method](), mesh=mesh)
         state = jitted.init(lambda: weights_of(0), example)
         return jitted.unreplicate(jitted(state, data))
 
-    assert SKIPS in with_and_without_skipping(monkeypatch, capsys, train)
+    printed = with_and_without_skipping(monkeypatch, capsys, train)
+    assert SKIPS in printed and "after all" not in printed
+
+
+@pytest.mark.parametrize("shift", exhaustive_after(1, [1, 0]))
+def test_sharded_replicas_get_lists_only_if_one_can_repeat_a_batch(monkeypatch, capsys, shift):
+    """A shift of the examples is a collective-permute, for which the other replica would wait."""
+
+    def step(weights, x, mask):
+        def loss(weights):
+            rows = (jnp.tanh(x @ weights).sum(-1) * mask).sum(1)
+            return (rows * jnp.roll(rows, shift)).mean() / 100
+
+        return weights - research.grad(loss)(weights)
+
+    x, mask = padded_inputs()
+    batch = np.concatenate([x, x]), np.concatenate([mask, np.ones_like(mask)])
+
+    def train(_):
+        mesh = {"replica": 2, "data": 2}
+        jitted = research.jit(step, algorithm=DiLoCo(replicas=2, period=1), mesh=mesh)
+        return jitted.unreplicate(jitted(jitted.init(lambda: EXPERTS[0], *batch), *batch))
+
+    forget_printed()
+    with_capacity(monkeypatch, 0.5)
+    printed = with_and_without_skipping(monkeypatch, capsys, train)
+    assert ("computes its padding after all" in printed) == bool(shift)
 
 
 def padded_run(kind, form="right", **settings):
@@ -347,6 +476,11 @@ RUNS = {
     "decoder": ("decoder", {"mesh": {"data": 2, "fsdp": 2}}),
     "classifier": ("classifier", {}),
     "diloco": ("decoder", {"mesh": TWO_REPLICAS, "algorithm": METHODS["diloco"](), "batch": 32}),
+    "sharded replicas": (
+        "decoder",
+        {"mesh": TWO_REPLICAS | {"fsdp": 2}, "algorithm": DiLoCo(replicas=2), "batch": 32},
+    ),
+    "stages": ("decoder", {"mesh": {"stage": 2, "data": 1}, "optimizer.microbatches": 2}),
     "fedavg": ("classifier", {"algorithm": replace(METHODS["fedavg"](), partition=IID(4))}),
 }
 
@@ -359,7 +493,8 @@ def test_a_run_skips_padding(monkeypatch, capsys, tmp_path, name):
         run = research.train(padded_run(kind, **settings, directory=str(tmp_path / folder)))
         return run.metrics["loss"], run.metrics["gradient_norm"]
 
-    assert "a step skips about" in with_and_without_skipping(monkeypatch, capsys, train)
+    printed = with_and_without_skipping(monkeypatch, capsys, train)
+    assert "a step skips about" in printed and "after all" not in printed
 
 
 @pytest.mark.exhaustive
@@ -395,10 +530,10 @@ def test_a_run_that_skips_padding_resumes_exactly(tmp_path, capsys):
     ("form", "settings"),
     [
         ("full", {}),
-        ("right", {"mesh": {"replica": 2, "data": 2}, "algorithm": DiLoCo(replicas=2)}),
+        ("right", {"mesh": {"context": 2, "data": 1}}),
         ("right", {"algorithm": DPSGD(noise_multiplier=1.0)}),
     ],
-    ids=["dense", "sharded replicas", "private"],
+    ids=["dense", "context", "private"],
 )
 def test_a_run_that_must_not_skip_padding_is_not_probed(monkeypatch, form, settings):
     monkeypatch.setattr(padded_data, "Probe", lambda *_, **__: pytest.fail("a probe"))

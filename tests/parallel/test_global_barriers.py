@@ -7,10 +7,10 @@ from jax.sharding import AbstractDevice, AbstractMesh, AxisType
 
 import research
 from research.hosts.group.log import forget_printed
+from research.parallel.compiling.deadlocks import SKIPPED_PASSES, may_hang
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels import expert_exchange
-from research.parallel.pipelines.executor import may_hang
 from research.parallel.spmd import mesh
 
 
@@ -37,7 +37,7 @@ def test_stages_on_tpus_skip_only_passes_without_collectives(
     program = sharded.jit(sharded.value_and_grad).lower(weights, x).compile().as_text()
     assert ("/alone/runs_" in program) == skips
     assert ("on a TPU may wait for all stages" in capsys.readouterr().err) != skips
-    assert not (skips and may_hang(program))
+    assert not (skips and may_hang(program, SKIPPED_PASSES))
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,10 @@ from jax.ad_checkpoint import checkpoint_name
 import research
 from research.errors import RunError, UserError
 from research.hosts.group.log import forget_printed
+from research.parallel.compiling import deadlocks
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import ATTENDED
-from research.parallel.pipelines import executor, parts
+from research.parallel.pipelines import parts
 from research.parallel.pipelines.scan_cut import ScanCut
 
 VOCABULARY, WIDTH, LAYERS = 24, 8, 4
@@ -400,7 +401,7 @@ def test_arguments_may_have_names():
 @pytest.mark.parametrize("options", [{"static_argnums": 1}, {"static_argnames": "rows"}], ids=str)
 def test_each_static_argument_is_searched_for_hangs(options, monkeypatch):
     searched = []
-    monkeypatch.setattr(executor, "may_hang", searched.append)
+    monkeypatch.setattr(deadlocks, "may_hang", lambda program, _: searched.append(program))
     sharded = research.shard(
         mean_of_squares, WEIGHTS, X, mesh={"fsdp": 2, "stage": 2}, microbatches=2
     )

@@ -6,6 +6,8 @@ first call with new shapes takes these steps:
 1. It traces the function. `OUTERMOST` tells the pipeline that a check will follow.
 2. If stages skip passes that XLA partitions, it compiles the program and shows it to the pipeline.
 3. If the pipeline refuses the program, the function is traced again, without that promise.
+
+Sharded replicas get the same check for a batch that only some of them repeat without its lists.
 """
 
 import time
@@ -19,8 +21,10 @@ from jax.stages import Compiled, Lowered, Traced, Wrapped
 
 from research.base import Tree
 from research.errors import UserError
+from research.hosts.group.log import warn_of_cost
 from research.hosts.system import jax_internals
-from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
+from research.parallel.compiling.deadlocks import REPEATED_BATCHES, may_hang
+from research.parallel.jaxprs.surroundings import OUTERMOST, Capacities, Outermost, Padding
 from research.parallel.jaxprs.tracing import NEW_PRIMITIVES, known_primitives
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
 from research.parallel.spmd.compilation import (
@@ -180,7 +184,7 @@ class CheckedProgram:
             outermost = self._outermost or Outermost(padding=OUTERMOST.value.padding)
             outermost = outermost._replace(is_deterministic=target.is_deterministic)
             self._accepted = None
-            if self._owner.pipeline is not None:
+            if self._owner.pipeline is not None or _has_sharded_lists(outermost):
                 signature = self.signature(arguments, named)
                 if signature not in self._checked:
                     self._checked[signature] = self._check(outermost, arguments, named)
@@ -193,6 +197,8 @@ class CheckedProgram:
     ) -> Outermost:
         """Returns `outermost` with the pipeline, if that may skip passes in this program."""
         pipeline = self._owner.pipeline
+        if pipeline is None:
+            return self._check_lists(outermost, arguments, named)
         if not pipeline.schedule.skips_idle:
             return outermost
         skipping = outermost._replace(pipeline=pipeline)
@@ -208,11 +214,35 @@ class CheckedProgram:
         self._accepted = _Accepted(compiled, time.perf_counter() - start)
         return skipping
 
+    def _check_lists(
+        self, outermost: Outermost, arguments: tuple[Tree, ...], named: dict[str, Tree]
+    ) -> Outermost:
+        """Returns `outermost` without its lists of tokens, if a replica cannot repeat a batch."""
+        with OUTERMOST(outermost):
+            lowered = self._with_xla_options().lower(*arguments, **named)
+            start = time.perf_counter()
+            compiled = compile_with(lowered, None)
+        if may_hang(compiled.as_text(), REPEATED_BATCHES):
+            warn_of_cost(
+                "the step computes its padding after all: on this mesh, it has a collective that "
+                "waits for all replicas, so one of them could not repeat a batch alone"
+            )
+            return outermost._replace(padding=Padding.COMPUTED)
+        self._accepted = _Accepted(compiled, time.perf_counter() - start)
+        return outermost
+
     def signature(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Hashable:
         """Returns a key that is equal for calls that run the same program. A step has made its
         static arguments a part of the structure."""
         leaves, structure = jax.tree.flatten((arguments, named))
         return structure, *map(_form_of, leaves)
+
+
+def _has_sharded_lists(outermost: Outermost) -> bool:
+    """Returns whether replicas with several devices each may take different branches."""
+    mesh = jax.sharding.get_abstract_mesh()
+    is_sharded = 1 < mesh.shape.get("replica", 1) < mesh.size
+    return is_sharded and isinstance(outermost.padding, Capacities)
 
 
 @contextmanager

@@ -30,6 +30,8 @@ from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import Atom
 
 Shape = tuple[int, ...]
+MIXTURE = "mixture"
+"""The name of a sorted mixture of experts in the proofs of `padding/`."""
 
 
 class Reduction(Enum):
@@ -386,6 +388,20 @@ def _ragged_dot(equation: JaxprEqn) -> Rule | None:
     return Rule([*rule.operands, _whole(shape(equation.invars[2]))], rule.results)
 
 
+def _mixture(equation: JaxprEqn) -> Rule:
+    """The first operands and the result have one or several rows for each token."""
+    count = equation.params["num_by_row"]
+    by_row = equation.invars[:count]
+    tokens = Factor(math.gcd(*(shape(operand)[0] for operand in by_row)))
+
+    def of_tokens(array: Atom) -> Dimensions:
+        choices = Factor(shape(array)[0] // tokens.size, is_whole=True)
+        return _sharing(array, {0: (tokens, choices)})
+
+    others = [_whole(shape(operand)) for operand in equation.invars[count:]]
+    return Rule([*map(of_tokens, by_row), *others], [*map(of_tokens, equation.outvars)])
+
+
 def _convolution(equation: JaxprEqn) -> Rule | None:
     if equation.params["batch_group_count"] > 1:
         return None
@@ -535,6 +551,7 @@ RULES: dict[str, Callable[[JaxprEqn], Rule | None]] = {
     "fft": _fft,
     "gather": _gather,
     "iota": _iota,
+    MIXTURE: _mixture,
     "optimization_barrier": _separate,
     "pad": _pad,
     "ragged_dot_general": _ragged_dot,

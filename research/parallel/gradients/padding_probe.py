@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from jax.sharding import PartitionSpec as P
 
@@ -57,11 +56,11 @@ class Saving(NamedTuple):
     share: float = 0
 
 
-def is_worth_probing(work: int, batch: Tree, mesh: Mesh, dtype: str | None) -> bool:
+def is_worth_probing(work: int, batch: Tree, mesh: Mesh) -> bool:
     """Returns whether a loss with so many multiplications is large, and could skip padding."""
     has_tokens = any(size in LENGTHS for x in jax.tree.leaves(batch) for size in x.shape[1:])
     with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
-        can_skip = PADDING.applies(RewriteSettings(float8=dtype == "float8"))
+        can_skip = PADDING.applies(RewriteSettings())
     return has_tokens and work >= LEAST_WORK and can_skip
 
 
@@ -111,10 +110,10 @@ class Probe:
     def _capacity(self, marks: Marks, name: str) -> tuple[Capacity | None, float]:
         """Returns the capacity that fits all marks of one `name`, and the share that it saves."""
         fields = [marks[f"{name} {field}"] for field in Demand._fields]
-        # Under a `vmap`, a mark has more axes, and the form without lists would always run too.
-        if not fields[0] or any(mark.ndim > 1 for mark in fields[0]):
+        if not fields[0]:
             return None, 0
-        demand = Demand(*np.max(fields, axis=1)[:, int(self._has_margin)])
+        entry = int(self._has_margin)  # of the last axis, since a `vmap` adds others
+        demand = Demand(*(max(mark[..., entry].max() for mark in field) for field in fields))
         steps = STEPS_WITH_MARGIN if self._has_margin else STEPS_OF_CAPACITY
 
         def rounded(share: jax.Array) -> float:
@@ -124,7 +123,10 @@ class Probe:
         tokens = rounded(demand.distinct if shares_prefixes else demand.tokens)
         has_windows = platform() == "cpu" and rounded(demand.tokens) <= FULLEST_FOR_WINDOWS
         capacity = Capacity(tokens, rounded(demand.targets), shares_prefixes, has_windows)
-        saved = float(1 - (1 - demand.head) * capacity.tokens - demand.head * capacity.targets)
+        # Stages share an LM head in rows, but the last one gets its whole list.
+        stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) if name == OF_LOSS else 1
+        of_head = stages * demand.head * capacity.targets
+        saved = float(1 - (1 - demand.head) * capacity.tokens - of_head)
         return (capacity, saved) if saved >= LEAST_SHARE else (None, 0)
 
 

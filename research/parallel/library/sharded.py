@@ -140,7 +140,7 @@ class Sharded:
         self._tolerance = tolerance_of(jaxpr, settings)
         self._has_checks = has_checks(jaxpr)
         work = sum(map(work_of, jaxpr.eqns))
-        self._may_skip_padding = is_worth_probing(work, example.batch, self.mesh, settings.dtype)
+        self._may_skip_padding = is_worth_probing(work, example.batch, self.mesh)
         if loss.explicit_axes:
             text = f"XLA chooses the shardings that the model states for {loss.explicit_axes}"
             self.notes.append(Note(text, "its `out_sharding` and `reshard`", False))

@@ -4,6 +4,7 @@
                                   attention: list -> rows -> list
 
     axes.py        finds the axes of examples and tokens, by the table of dimensions
+    mixtures.py    hides the sort of a mixture of experts from that search
     lists.py       chooses the values that are lists
     bounds.py      computes from the masks where a value is zero, or is hidden from a softmax
     liveness.py    computes from these bounds which tokens reach a result

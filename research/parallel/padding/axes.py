@@ -36,7 +36,9 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import Graph
 from research.parallel.jaxprs.primitives import DRAWS, PLAIN_CALLS, RANDOM
-from research.parallel.jaxprs.rewriting import differentiable, is_float, shape_of
+from research.parallel.jaxprs.rewriting import differentiable, equations_of, is_float, shape_of
+from research.parallel.padding.mixtures import with_whole_mixtures
+from research.parallel.rewrites.experts.pattern import is_ragged
 
 REDUCTIONS = "dot_general", "reduce_max", "reduce_sum"
 """Primitives that may reduce the tokens, because we know which of their terms have no effect."""
@@ -152,7 +154,10 @@ class Flow:
 
 def flow_of(program: Jaxpr, inputs: Sequence[Input], calls: Sequence[str] = PLAIN_CALLS) -> Flow:
     """Returns the flow of a program whose `calls` are opened."""
-    traced = Graph.of(program).opened(calls, keeps_functions_of_jax=False)
+    traced = Graph.of(program)
+    if any(map(is_ragged, equations_of(program))):  # its pattern knows JAX's functions by name
+        traced = with_whole_mixtures(program, traced.opened(calls))
+    traced = traced.opened(calls, keeps_functions_of_jax=False)
     flow = Flow(traced, dict(zip(program.invars, map(_with_streams, inputs), strict=True)))
     for equation in traced.equations:
         operands = [*map(flow.fact, equation.invars)]

@@ -17,6 +17,7 @@ from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.errors import UserError
+from research.parallel.compiling.deadlocks import REPETITION
 from research.parallel.dimensions.execution import Arrays
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.work import work_of
@@ -26,7 +27,7 @@ from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.jaxprs.surroundings import OUTERMOST, Capacities, Capacity, Padding
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.padding.program import ListedProgram, has_nan
-from research.parallel.spmd.side_by_side import is_side_by_side
+from research.parallel.spmd.side_by_side import in_any_model
 
 OF_LOSS = "tokens_of_loss"
 OF_FORWARD = "tokens_of_forward_pass"
@@ -40,9 +41,9 @@ def capacity_of_losses() -> Capacity | None:
     """Returns the capacity that the outermost program asks for, if lists can pay here."""
     padding = OUTERMOST.value.padding
     mesh = jax.sharding.get_abstract_mesh()
-    # A probe has counted the rows of one replica, and a `vmap` would run both forms.
+    # A probe has counted the rows of one replica, and replicas must not wait for each other.
     spans_replicas = mesh.shape.get("replica", 1) > 1 and "replica" not in mesh.manual_axes
-    if isinstance(padding, Capacities) and not (spans_replicas or is_side_by_side()):
+    if isinstance(padding, Capacities) and not spans_replicas:
         return padding.loss
     return None
 
@@ -91,7 +92,9 @@ def unless_void(results: Tree, is_void: jax.Array, as_written: Callable[[], Tree
     A token that no list holds is zero in the rows. If its logarithm is then multiplied by a mask,
     the results have a NaN that plain JAX lacks. So a NaN makes them void too.
     """
-    return jax.lax.cond(is_void | has_nan(results), as_written, lambda: results)
+    is_void = in_any_model(is_void | has_nan(results))
+    with jax.named_scope(f"{REPETITION}/runs_1_0_of_1"):  # estimates leave out the second branch
+        return jax.lax.cond(is_void, as_written, lambda: results)
 
 
 def as_loss(function: Callable[[], Tree]) -> Tree:

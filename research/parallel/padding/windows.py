@@ -23,6 +23,7 @@ from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.running import bind
 from research.parallel.padding.axes import Flow, Node, Place, Places, links_to, resized
 from research.parallel.padding.bounds import by_token, resized_shape
+from research.parallel.spmd.side_by_side import in_any_model
 
 QUARTERS = 1, 2, 4
 """The lengths of the windows, in quarters of a row."""
@@ -93,7 +94,7 @@ def in_windows(
     flow: Flow, attention: Attention, read: Callable[[Atom], jax.Array], is_live: jax.Array
 ) -> Arrays:
     """Returns the rows of the outputs. `is_live` [devices, rows of each, length] has the tokens
-    that count, and `read` returns the rows of an input. All devices take the same window."""
+    that count, and `read` returns the rows of an input. All devices and models share a window."""
     devices, rows, length = is_live.shape
     nodes, inputs = _with_masks(flow, attention)
     outputs = [_Cut(variable, flow.places(variable)) for variable in attention.outputs]
@@ -137,7 +138,7 @@ def in_windows(
         branches = [jax.checkpoint(partial(in_window, size), prevent_cse=False) for size in lengths]
         return jax.lax.switch((needed > jnp.array(lengths)).sum(), branches, first, shared | arrays)
 
-    results = jax.lax.map(lambda both: turn(*both), (is_live.any(0), by_turn))
+    results = jax.lax.map(lambda both: turn(*both), (in_any_model(is_live.any(0)), by_turn))
     in_rows = []
     for array, (atom, places) in zip(results, outputs, strict=True):
         axis = _axis_of_examples(by_token(shape(atom), places)[1])

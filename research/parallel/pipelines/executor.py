@@ -23,7 +23,6 @@ the first tick, and their gradients return after the last one.
 The names of scopes tell `research.cost` how often a loop or a branch runs.
 """
 
-import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -37,7 +36,6 @@ from jax.extend.core import Jaxpr
 
 from research.base import Tree
 from research.hosts.system import jax_internals
-from research.parallel.compiling.collectives import KINDS
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.pipelines.kinds import shared_slots
 from research.parallel.pipelines.passes import TwoPasses, delay_weights
@@ -61,7 +59,7 @@ from research.parallel.pipelines.pipeline import (
 )
 from research.parallel.pipelines.ticks import EXAMPLE, Route, Task, Ticks
 from research.parallel.spmd.layout import constrain_only, is_split
-from research.parallel.spmd.mesh import has_global_barriers, platform
+from research.parallel.spmd.mesh import platform
 
 OF_LAYERS = "forward", "backward", "weights"
 """The passes through a chunk: F, B and W."""
@@ -128,27 +126,6 @@ def skips_partitioned_passes(program: Jaxpr) -> bool:
             mesh = jax_internals.mesh_of(equation)
             if any(mesh.shape[axis] > 1 for axis in mesh.auto_axes):
                 return True
-    return False
-
-
-def may_hang(program: str) -> bool:
-    """Returns whether a compiled program has a collective that waits for all devices in a pass that
-    stages skip.
-
-    A collective-permute always does. Ring attention uses it, and XLA may insert it to reshard an
-    array. The other collectives wait only for their own stage, unless it `has_global_barriers`.
-    """
-    kinds = KINDS if has_global_barriers() else ("collective-permute",)
-    waits_for_all = re.compile(rf" ({'|'.join(kinds)})(-start)?\(")
-    computations = dict(re.findall(r"^%([\w.-]+) \((.*?)^\}$", program, re.M | re.S))
-    reached = re.findall(r'body=%([\w.-]+).*/alone/runs_\w+/while"', program)
-    if not reached:  # the passes cannot be found, so nothing shows that they are safe
-        return True
-    for name in reached:  # the list grows by the computations that these call
-        text = computations.pop(name, "")
-        if waits_for_all.search(text):
-            return True
-        reached += computations.keys() & re.findall(r"%([\w.-]+)", text)
     return False
 
 
@@ -293,7 +270,7 @@ class _Stage:
             return now + 1, self._run_pass(name, tasks, before.carry, now)
 
         scope = f"runs_{columns.is_busy.sum()}_of_{columns.is_busy.size}"
-        with jax.named_scope(scope if is_shared else f"alone/{scope}"):  # see `may_hang`
+        with jax.named_scope(scope if is_shared else f"alone/{scope}"):  # see `deadlocks.py`
             after, turn = jax.lax.while_loop(is_due, take_turn, (tick, _Turn(carry, message)))
         return after - num_turns, turn
 

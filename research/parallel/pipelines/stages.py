@@ -16,6 +16,7 @@ from research.base import Tree
 from research.base.spelling import setting
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
+from research.parallel.compiling import deadlocks
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.layer_stacks.rows import order_for
 from research.parallel.layer_stacks.stored_layout import StoredLayers
@@ -125,7 +126,7 @@ class Stages:
     def accepts(self, program: str) -> bool:
         """Returns whether stages can skip the passes of a compiled `program`. If not, it warns, and
         later traces are in lockstep."""
-        if not executor.may_hang(program):
+        if not deadlocks.may_hang(program, deadlocks.SKIPPED_PASSES):
             return True
         asked = self.schedule
         self.schedule = self._in_lockstep()

@@ -218,11 +218,9 @@ PADDING = Pass(
     "skipped padding",
     Stage.BATCH,
     [
-        # These need equal shapes, or scales that follow from all tokens.
-        Need("no `stage` and no `context`", lambda _: _devices("stage") * _devices("context") == 1),
-        Need("no float8", lambda s: not s.float8),
-        # Replicas take different branches, so a collective in one of them could wait for ever.
-        Need("one device for each replica", lambda _: not 1 < _devices("replica") < _devices()),
+        Need("no `context`", lambda _: _devices("context") == 1),
+        # Replicas repeat a batch independently, and the messages of stages wait for all of them.
+        Need("no replicas with stages", lambda _: min(_devices("replica"), _devices("stage")) == 1),
     ],
 )
 OFFLOADING = Pass(

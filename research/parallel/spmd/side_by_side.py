@@ -7,6 +7,7 @@ from its arrays that it is mapped, so it asks `is_side_by_side` and chooses anot
 from collections.abc import Callable
 
 import jax
+from jax.custom_batching import custom_vmap
 
 from research.base import Tree
 from research.hosts.group.log import warn_of_cost
@@ -56,3 +57,17 @@ def is_side_by_side() -> bool:
 def num_side_by_side() -> int:
     """Returns how many times larger the caller's arrays are than their shapes say."""
     return max(AROUND.now.num_mapped, 1)
+
+
+@custom_vmap
+def in_any_model(flags: jax.Array) -> jax.Array:
+    """Returns `flags`, and under any `vmap` whether each is set in one of its rows.
+
+    A branch that they choose then stays a branch. With its own flags, each row would run all.
+    """
+    return flags
+
+
+@in_any_model.def_vmap
+def _united(size: int, is_mapped: list[bool], flags: jax.Array) -> tuple[jax.Array, bool]:
+    return in_any_model(flags.any(0)), False

@@ -251,7 +251,7 @@ class Planner:
             compilation=Compilation(settings.deterministic),
             tolerance=tolerance_of(found.program, settings),
             trace=trace,
-            may_skip_padding=not trained and is_worth_probing(work, batch, mesh, settings.dtype),
+            may_skip_padding=not trained and is_worth_probing(work, batch, mesh),
         )
         return Planned(plan, main=None, example=None, shards_weights=bool(trained))
 

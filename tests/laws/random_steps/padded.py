@@ -121,6 +121,28 @@ def _rotated(x, mask, key):
     return x * jnp.cos(angles) + jnp.flip(x, -1) * jnp.sin(angles)
 
 
+EXPERTS = np.float32(np.random.default_rng(0).normal(0, 0.3, (4, WIDTH, WIDTH)))
+
+
+def sorted_experts(x, experts=EXPERTS, adds=False):
+    """Returns the output of a mixture whose router is the identity, and the load of each expert."""
+    tokens = x.reshape(-1, WIDTH)
+    gates, chosen = jax.lax.top_k(jax.nn.softmax(tokens[:, : len(experts)]), 2)
+    order = jnp.argsort(chosen.ravel())
+    sizes = jnp.bincount(chosen.ravel(), length=len(experts))
+    rows = jax.nn.silu(jax.lax.ragged_dot(tokens[order // 2], experts, sizes))
+    if adds:
+        mixed = jnp.zeros_like(tokens).at[order // 2].add(rows * gates.ravel()[order][:, None])
+    else:
+        mixed = (rows[jnp.argsort(order)].reshape(-1, 2, WIDTH) * gates[..., None]).sum(1)
+    return mixed.reshape(x.shape), sizes
+
+
+def _by_load(x, mask, key):
+    mixed, sizes = sorted_experts(x)
+    return mixed * sizes[0] / sizes.sum()
+
+
 HIDING_MIXERS = {
     "relu": lambda x, m, key: jax.nn.relu(x),
     "norm": lambda x, m, key: jax.nn.standardize(x),
@@ -131,6 +153,8 @@ HIDING_MIXERS = {
     "context": lambda x, m, key: x + _masked_mean(x, m)[:, None],
     "token shift": lambda x, m, key: x + jnp.pad(x, ((0, 0), (1, 0), (0, 0)))[:, :-1],
     "zeroed": lambda x, m, key: x * m[..., None],
+    "experts": lambda x, m, key: sorted_experts(x)[0],
+    "added experts": lambda x, m, key: sorted_experts(x, adds=True)[0],
 }
 READING_MIXERS = {
     "mean": lambda x, m, key: x - x.mean(1, keepdims=True),
@@ -142,6 +166,7 @@ READING_MIXERS = {
     "sum from here": lambda x, m, key: x + jax.lax.cumsum(x, 1, reverse=True) / 8,
     "last token": lambda x, m, key: x + x[:, -1:],
     "sorted": lambda x, m, key: x + jnp.sort(x, 1),
+    "load of experts": _by_load,
     "penalty": lambda x, m, key: _with_penalty(x),
     "leaky rule": lambda x, m, key: _leaky_rule(x),
     "chunks": lambda x, m, key: x + x.reshape(len(x), -1, 16, WIDTH).mean(2).repeat(16, 1),

@@ -251,9 +251,9 @@ def test_each_rule_of_keys_holds_with_each_generator(generator):
 def test_every_rule_has_a_call():
     without_results = {"debug_callback", "debug_print"}
     only_on_gpus_or_newer = {*rules.CUDNN_ATTENTION, "random_poisson"}
-    assert (
-        RULES.keys() - CALLS.keys() <= rules.ELEMENTWISE | without_results | only_on_gpus_or_newer
-    )
+    never_traced = {rules.MIXTURE}  # the law of padding runs it on parts
+    others = without_results | only_on_gpus_or_newer | never_traced
+    assert RULES.keys() - CALLS.keys() <= rules.ELEMENTWISE | others
 
 
 def test_a_wrong_rule_is_noticed(monkeypatch):

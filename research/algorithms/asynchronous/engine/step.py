@@ -75,9 +75,6 @@ class ServerStep(AlgorithmStep):
     def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
         self._counter.advance(state.algorithm.step)
 
-    def _may_skip_padding(self, local: LocalStep) -> bool:
-        return True
-
 
 def _check_schedules(local: LocalStep) -> None:
     """Raises UserError for a schedule that does not count every call of the step."""

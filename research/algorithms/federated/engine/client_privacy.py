@@ -107,7 +107,7 @@ class _DrawnInputs(Inputs, SecretInputs):
 class PrivateRounds(FederatedStep):
     """A step of `research.jit` with privacy for clients. It takes only its own `batches`."""
 
-    _raises_for_examples = False  # the error would reveal that such a client exists
+    _is_private = True
 
     def __init__(
         self,
@@ -241,9 +241,6 @@ class PrivateRounds(FederatedStep):
             raise RunError(reason)
         self._drawn = None  # two rounds with one noise reveal their difference
         return inputs
-
-    def _may_skip_padding(self, local: LocalStep) -> bool:
-        return False  # the decision would reveal something about the first sample
 
     def _metrics(self, state: State) -> dict[str, Tree]:
         return super()._metrics(state) | self._account.observe(state.algorithm)

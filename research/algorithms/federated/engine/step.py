@@ -378,9 +378,6 @@ class FederatedStep(BatchingStep):
                 "in `aggregate` leave out such clients"
             )
 
-    def _may_skip_padding(self, local: LocalStep) -> bool:
-        return self._round(local).width == 1
-
     def _mean_trips(self, local: LocalStep, inputs: Inputs) -> float:
         if isinstance(inputs.batch, _Parts):
             return 1  # such a round has no single program

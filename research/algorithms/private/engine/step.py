@@ -96,7 +96,7 @@ class _DrawnInputs(Inputs, SecretInputs):
 class PrivateStep(BatchingStep):
     """A step of `research.jit` with differential privacy. It takes only its own `batches`."""
 
-    _raises_for_examples = False  # the error would reveal that such an example exists
+    _is_private = True
 
     def __init__(self, step: Jit, algorithm: PrivateAlgorithm):
         if algorithm.canaries or algorithm.examples_per_unit:

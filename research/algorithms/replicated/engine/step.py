@@ -136,11 +136,6 @@ class ReplicatedStep(AlgorithmStep):
 
     # Batches --------------------------------------------------------------------------------------
 
-    def _may_skip_padding(self, local: LocalStep) -> bool:
-        rule, replicas = self._rule(local)
-        is_mapped = self._schedule_of(local) == "vmap" or rule.on_gradients is not unchanged
-        return replicas.per_device == 1 or not is_mapped
-
     def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
         batch = local.rows_first(inputs.batch)
         # Each replica gives some rows, since the batch may be sorted.

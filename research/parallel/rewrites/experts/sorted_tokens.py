@@ -15,7 +15,7 @@ from `order` and `sizes`. Integers are then still sorted across devices, and the
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import NamedTuple
 
@@ -48,7 +48,12 @@ _LEFT_OUT = 2
 """The kind of a row after all groups, for which `ragged_dot` returns zeros."""
 
 
-class _Replacement(NamedTuple):
+Mix = Callable[[Mixture, Var, Var], list[JaxprEqn]]
+"""`mix(mixture, experts, rows)` returns the equations that compute the `rows` in the order of the
+tokens, given the expert of each."""
+
+
+class Replacement(NamedTuple):
     """A mixture, and the equations that replace its last one."""
 
     mixture: Mixture
@@ -57,11 +62,11 @@ class _Replacement(NamedTuple):
 
 def with_local_experts(notes: list[Note]) -> Rewrite:
     """Returns the rewrite. It leaves a mixture whose sorted rows have any other use."""
-    replacements_in = cache(_replacements)
+    cached = cache(partial(replacements_in, mix=_on_each_device))
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         program, _ = nesting[-1]
-        replacements = replacements_in(program)
+        replacements = cached(program)
         if not equation.outvars:
             return None
         result = equation.outvars[0]
@@ -80,19 +85,19 @@ def _describe(mixture: Mixture | None) -> str:
     return SORTS_ALL if mixture.chosen is None or mixture.unsorted else REPLACED
 
 
-def _replacements(program: Jaxpr) -> dict[Var, _Replacement]:
+def replacements_in(program: Jaxpr, mix: Mix) -> dict[Var, Replacement]:
     """Returns the replacements in a `program`, by the results of their last equations."""
     if not any(map(is_ragged, program.eqns)):
         return {}
     graph = Graph.of(program)
-    found: dict[Var, _Replacement] = {}
+    found: dict[Var, Replacement] = {}
     rewritten: list[JaxprEqn] = []
     for equation in program.eqns:
         mixture = match_mixture(program, graph, equation)
         if mixture is None:
             rewritten.append(equation)
             continue
-        found[equation.outvars[0]] = _Replacement(mixture, _new_equations(mixture))
+        found[equation.outvars[0]] = Replacement(mixture, _new_equations(mixture, mix))
         rewritten += found[equation.outvars[0]].equations
 
     # If something else reads its sorted rows, a mixture would be computed twice.
@@ -105,7 +110,7 @@ def _replacements(program: Jaxpr) -> dict[Var, _Replacement]:
     }
 
 
-def _new_equations(mixture: Mixture) -> list[JaxprEqn]:
+def _new_equations(mixture: Mixture, mix: Mix) -> list[JaxprEqn]:
     last = mixture.last
     experts = Var(mixture.order.aval)
     dtype = shape_of(mixture.order).dtype
@@ -116,13 +121,17 @@ def _new_equations(mixture: Mixture) -> list[JaxprEqn]:
         equations += inlined(last, lambda x: x.astype(dtype).clip(0), [mixture.chosen], [experts])
     for new, vector in mixture.unsorted.items():
         equations += inlined(last, _in_order_of_tokens, [mixture.order, vector], [new])
-    inputs = [experts, *mixture.inputs.all.values()]
     if not mixture.adds:
-        return equations + inlined(last, partial(_mix, mixture), inputs, last.outvars)
+        return equations + mix(mixture, experts, last.outvars[0])
     target, _, sorted_rows = last.invars
     rows = Var(sorted_rows.aval)
-    equations += inlined(last, partial(_mix, mixture), inputs, [rows])
+    equations += mix(mixture, experts, rows)
     return equations + inlined(last, _add_to_tokens, [rows, target], last.outvars)
+
+
+def _on_each_device(mixture: Mixture, experts: Var, rows: Var) -> list[JaxprEqn]:
+    inputs = [experts, *mixture.inputs.all.values()]
+    return inlined(mixture.last, partial(_mix, mixture), inputs, [rows])
 
 
 def _groups_of_rows(order: jax.Array, sizes: jax.Array) -> jax.Array:
