@@ -2,7 +2,9 @@
 
 import csv
 import functools
+import json
 import math
+import re
 import types
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Protocol, TextIO
@@ -59,7 +61,7 @@ def _short(value: object) -> str:
 class Predictions(ShortDict):
     """Columns with a row for each record. `pandas.DataFrame(predictions)` converts them.
 
-    prediction          the name of the likeliest class, or the value in its own unit
+    prediction          the name or number of the likeliest class, or the value in its own unit
     probability_NAME    the probability of each class
     entropy             ensembles: the uncertainty about the class (nats)
     disagreement        ensembles: the part of it that comes from differences between members
@@ -112,6 +114,19 @@ def prediction_columns(
     predictions = Predictions(chunk.names | columns)
     predictions.classes = classes
     return predictions
+
+
+_NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,14})(\.[0-9]*[1-9])?")
+"""A name that loses nothing as a number, unlike the codes `01` and `1.10`."""
+
+
+def as_labels(predicted: np.ndarray, classes: Sequence[str]) -> np.ndarray:
+    """Returns `predicted` classes as numbers if all `classes` are numbers. As texts, they would
+    equal none of the user's labels. A row without a prediction keeps its None."""
+    if not all(_NUMBER.fullmatch(name) for name in classes):
+        return predicted
+    numbers = {name: json.loads(name) for name in classes}
+    return np.array([numbers.get(name) for name in predicted])
 
 
 def _output_columns(outputs: Tree) -> Columns:

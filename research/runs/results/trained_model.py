@@ -24,7 +24,7 @@ from research.data.new_records import NewRecords, has_other_scale
 from research.data.readers.table import Decimal, ReadOptions
 from research.data.schema import Schema
 from research.data.schema.encoding import decoded, uncertainty
-from research.data.schema.record import Missing, Targets
+from research.data.schema.record import Classes, Missing, Targets
 from research.data.shapes import Zeros
 from research.errors import UserError
 from research.hosts.group.log import inform
@@ -37,7 +37,7 @@ from research.parallel.layer_stacks.rows import Layers
 from research.parallel.spmd.layout import num_parts
 from research.runs.loop.probe import Arrays, Probe
 from research.runs.preparation.restore import LoadedRun, stored_modules
-from research.runs.results.predictions import Predictions, in_batches, prediction_columns
+from research.runs.results.predictions import Predictions, as_labels, in_batches, prediction_columns
 
 Call = Callable[[Tree, Tree], Tree]
 """A compiled function of the training state and of a batch of inputs."""
@@ -347,6 +347,8 @@ def predict(model: TrainedModel, records: NewRecords, source: object) -> Predict
     for name in parts[0]:
         result[name] = np.concatenate([part[name] for part in parts])
     result.classes = parts[0].classes
+    if result.classes and isinstance(records.schema.targets, Classes):
+        result["prediction"] = as_labels(result["prediction"], result.classes)
     result.notes = tuple(map(printable, records.notes))
     return result
 

@@ -92,6 +92,25 @@ def test_raw_rows_get_their_class_names_in_every_form(loaded, new):
         )
 
 
+@pytest.mark.slow_cases("flags", "codes")
+@pytest.mark.parametrize(
+    "labels", [(-1, 1), (False, True), ("01", "02")], ids=["numbers", "flags", "codes"]
+)
+def test_a_predicted_class_compares_equal_to_its_label(labels, tmp_path):
+    frame = payments(100, 0)
+    frame["kind"] = np.where(frame.amount > 5000, *labels)
+    frame.to_parquet(tmp_path / "train.parquet")
+    data = CSVConfig(path=str(tmp_path / "train.parquet"), target="kind", inputs=("amount",))
+    experiment = Experiment(
+        model=research.LinearConfig(), data=data, optimizer=Adam(learning_rate=0.1)
+    )
+    run = research.train(experiment, steps=20, directory=str(tmp_path / "run"), tensorboard=False)
+    predicted = run.predict({"amount": [5300.0, 4700.0]})["prediction"]
+    assert metrics.accuracy_score(labels, predicted) == 1
+    predicted = run.predict({"amount": [5300.0, None]}, missing="drop")["prediction"]
+    assert predicted.tolist() == [labels[0], None]
+
+
 def test_missing_and_unknown_values_are_never_replaced_in_silence(loaded):
     rows = {"amount": [5300.0, None, 4900.0], "shop": ["store", "store", "kiosk"]}
     with pytest.raises(UserError, match="`amount` has no value.*--missing fill"):
