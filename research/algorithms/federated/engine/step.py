@@ -172,7 +172,7 @@ class FederatedStep(BatchingStep):
         if len(clients) != cohort:
             raise UserError(
                 f"this round has {len(clients)} clients, but clients_per_round is {cohort}: give "
-                "so many, or change that setting"
+                f"so many, or give {self._method} the setting clients_per_round={len(clients)}"
             )
         self._check_clients([*clients], [*map(size_of, clients.values())])
         return self._round_of(usual, others, named, clients)
