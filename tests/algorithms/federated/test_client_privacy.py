@@ -50,6 +50,13 @@ def test_clients_are_sampled_independently() -> None:
     assert rows["order"][~rows["sampled"]].sum() == 0 and not rows["steps"][~rows["sampled"]].any()
 
 
+def test_the_unused_rows_of_a_sample_send_no_bytes() -> None:
+    engine = training(private()).engine
+    assert engine.population.cohort > POISSON.clients_per_round
+    sent = engine.extra_metrics(1, engine.abstract_state)["bytes_sent"]
+    assert sent == POISSON.clients_per_round * 2 * 4 * 18  # 18 weights, down and up
+
+
 def test_a_round_equals_the_equation_of_mcmahan_2018() -> None:
     """Without noise: w + Σ clip(Δ_k) / (q·K). The divisor is the expected number of clients, not
     the actual one."""

@@ -297,11 +297,13 @@ class Round[Single: ServerModel = RunStep](Engine[Single]):
         return with_model_at(state.clients, info["client"], client_states)
 
     def extra_metrics(self, step: int, state: FederatedState) -> dict[str, Any]:
-        """Returns the bytes that the server and its clients send in one round, and in all."""
+        """Returns the bytes that the server and its clients send in one round, and in all. With
+        Poisson sampling, that is a round of the expected size."""
         download = self.algorithm.download(state.parameters, state.server)
         upload = self.algorithm.upload(state.parameters, state.server)
         download, upload = self.sent.take((download, upload))
-        size = self.population.cohort * (size_of(download) + self.aggregation.bytes_sent(upload))
+        of_client = size_of(download) + self.aggregation.bytes_sent(upload)
+        size = self.algorithm.clients_per_round * of_client
         return {"bytes_sent": size, "bytes_sent_total": step * size}
 
     # A round --------------------------------------------------------------------------------------
