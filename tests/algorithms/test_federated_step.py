@@ -97,6 +97,23 @@ def test_a_short_last_batch_has_each_example_once(mesh):
     assert_close(step.unreplicate(state)[0], weights)
 
 
+def test_unequal_clients_side_by_side_compute_each_local_step_once():
+    function, create = plain_step()
+    whole = {0: BATCHES[0, :16], 1: BATCHES[1, :8]}
+    unequal = whole | {0: BATCHES[0, :13]}
+    step = research.jit(function, algorithm=FedAvg(clients_per_round=2, schedule="vmap"), mesh={})
+    state = step.init(create, FIRST_BATCH)
+    texts = [step.lower(state, clients).as_text() for clients in (whole, unequal)]
+    assert texts[1].count("dot_general") == texts[0].count("dot_general")
+
+    state, result = step(state, unequal)
+    first, first_loss = function(create(), unequal[0][:8])
+    first, short_loss = function(first, unequal[0][8:])
+    second, second_loss = function(create(), unequal[1])
+    assert_close(step.unreplicate(state)[0], mean([first[0], second[0]], weights=[13, 8]))
+    assert_close(result, np.average([first_loss, short_loss, second_loss], weights=[8, 5, 8]))
+
+
 def test_a_step_with_a_fixed_batch_size_refuses_a_short_batch():
     function, create = plain_step()
     with pytest.raises(UserError, match="fails for a last batch of 3 examples.*multiple of 8"):

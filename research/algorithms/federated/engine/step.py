@@ -103,11 +103,8 @@ class _Present(NamedTuple):
     """A client that a program trains."""
 
     examples: Batch
+    size: int
     fit: Fit
-
-    @property
-    def size(self) -> int:
-        return size_of(self.examples)
 
 
 class _Answers(NamedTuple):
@@ -128,8 +125,8 @@ class FederatedStep(BatchingStep):
         self._sizes: set[int] = set()
         """The numbers of examples that clients have had so far."""
         self._shapes_of = cache(ShapesOfStep)
-        self._ways: dict[tuple[LocalStep, bool], Ways] = {}
-        """Those of each step so far, for examples with and without padding."""
+        self._ways: dict[tuple[LocalStep, bool, bool], Ways] = {}
+        """Those of each step so far, by whether it pads examples, and masks whole batches."""
         self._last_round: _Answers | None = None
 
     def _new_engine(self, local: LocalStep) -> RoundOfStep:
@@ -205,17 +202,23 @@ class FederatedStep(BatchingStep):
     ) -> tuple[LocalStep, Inputs]:
         """Returns the inputs for some `clients`. One without examples takes no part. The `usual`
         step has the batch of `init`."""
-        takes_part = {number: size_of(examples) > 0 for number, examples in clients.items()}
+        sizes = {number: size_of(examples) for number, examples in clients.items()}
+        takes_part = {number: size > 0 for number, size in sizes.items()}
+        batch_sizes = {size: self._batch_sizes(size) for size in sizes.values() if size}
+        # Clients side by side compute all ways, so whole batches join the short ones in theirs.
+        # But a private update must not depend on other clients, not even in its rounding.
+        has_short = any(min(rows) < usual.rows for rows in batch_sizes.values())
+        masks_all = has_short and self._round(usual).width > 1 and not self._is_private
         groups: dict[tuple[Lengths, bool], dict[int, _Present]] = defaultdict(dict)
         for number in filter(takes_part.get, clients):
             examples = clients[number]
             lengths = tuple(array.shape[1:] for array in examples.values())
-            fit = self._shapes_of(usual).fit(lengths, self._batch_sizes(size_of(examples)))
-            groups[fit.room, fit.room != lengths][number] = _Present(examples, fit)
+            fit = self._shapes_of(usual).fit(lengths, batch_sizes[sizes[number]], masks_all)
+            groups[fit.room, fit.room != lengths][number] = _Present(examples, sizes[number], fit)
         calls = []
         for (room, is_padded), present in groups.items():
             local, shared = self._local_for(others, named, next(iter(present)), room)
-            ways = self._ways_for(local, is_padded, present)
+            ways = self._ways_for(local, is_padded, masks_all, present)
             cohort = self._cohort(local, takes_part, present, ways, secret)
             calls.append((local, Inputs(shared, cohort)))
         if len(calls) == 1:
@@ -301,18 +304,20 @@ class FederatedStep(BatchingStep):
         info["sampled"] = np.pad([*takes_part.values()], (0, len(sizes) - len(numbers)))
         return _Cohort(info, examples, ways, secret)
 
-    def _ways_for(self, local: LocalStep, is_padded: bool, present: dict[int, _Present]) -> Ways:
+    def _ways_for(
+        self, local: LocalStep, is_padded: bool, masks_all: bool, present: dict[int, _Present]
+    ) -> Ways:
         """Returns the ways for the batches of some clients. All ways of earlier rounds stay, so
         that the programs stop changing."""
-        first = Ways() if is_padded else Ways((Way(local.rows),))
+        first = Ways() if is_padded or masks_all else Ways((Way(local.rows),))
         needed = [route.way for client in present.values() for route in client.fit.routes.values()]
-        ways = self._ways.get((local, is_padded), first).with_more(needed)
+        ways = self._ways.get((local, is_padded, masks_all), first).with_more(needed)
         if sum(way.rows < local.rows for way in ways.ways) > MANY_COPIES:
             warn_of_cost(
                 "this step cannot be masked, so each new size of a last batch compiles the round "
                 f"with one more copy of it: give each client a multiple of {local.rows} examples"
             )
-        self._ways[local, is_padded] = ways
+        self._ways[local, is_padded, masks_all] = ways
         if len(self._ways) == MANY_LENGTHS:
             warn_of_cost(
                 "this step cannot be masked along its sequences, so each new length compiles the "

@@ -5,7 +5,7 @@
 
 A user's loss has no mask of its own, so no padding may reach its results. Each new shape of a batch
 is therefore traced. If masks are not proven for it, it gets its own copy of the step, or its own
-program. That choice follows from the client alone, so a resume repeats it.
+program. That choice follows from the round alone, so a resume repeats it.
 """
 
 import math
@@ -94,9 +94,11 @@ class ShapesOfStep:
         self._route = cache(self._new_route)
         self._masks = cache(self._new_masks)
 
-    def _fit(self, lengths: Lengths, batch_sizes: tuple[int, ...]) -> Fit:
+    def _fit(self, lengths: Lengths, batch_sizes: tuple[int, ...], masks_all: bool) -> Fit:
+        """With `masks_all`, even a whole batch takes the masked copy of the step."""
+        batches = [BatchShape(rows, lengths) for rows in batch_sizes]
         for room in self._rooms(lengths):
-            routes = {rows: self._route(BatchShape(rows, lengths), room) for rows in batch_sizes}
+            routes = {batch.rows: self._route(batch, room, masks_all) for batch in batches}
             if all(routes.values()):  # as they are without padding, in the last room
                 break
         return Fit(room, cast(dict[int, Route], routes))
@@ -112,12 +114,12 @@ class ShapesOfStep:
             yield jax.tree.map(lambda size, most: max(size, most - 1), lengths, room)
         yield lengths
 
-    def _new_route(self, batch: BatchShape, room: Lengths) -> Route | None:
+    def _new_route(self, batch: BatchShape, room: Lengths, masks_all: bool) -> Route | None:
         whole = self._local.rows
         is_padded = batch.lengths != room
         shorter = _twin_lengths(batch.lengths, room)
         options = []  # the rows of a way, with the shape of its twin
-        if whole > 1 and (is_padded or batch.rows < whole):
+        if whole > 1 and (is_padded or masks_all or batch.rows < whole):
             options.append((whole, BatchShape(2 * whole, shorter)))
         if is_padded:
             options.append((batch.rows, BatchShape(batch.rows, shorter)))
