@@ -28,7 +28,7 @@ BY_CALLBACK = "callback "
 BY_BREAK = "the loop has ended early"
 """Reason for the end of a run whose user has left their own loop."""
 
-AGREEMENT_SECONDS = 30
+AGREEMENT_SECONDS = 60
 """Time that the processes have to agree on the step at which they stop. A thread answers for each
 process, also during a step or a compilation, so a process that stays silent counts as lost."""
 
