@@ -1,6 +1,6 @@
 """Times a round of FedAvg with 50 clients of unequal sizes, beside loops by hand, on one core.
 
-    python scripts/benchmarks/unequal_clients.py [--models mlp cnn] [--quick]
+    python scripts/benchmarks/unequal_clients.py [--models mlp cnn] [--estimate] [--quick]
 
 The sizes are log-normal with a median of 40 examples. Each client trains one epoch of SGD in
 batches of 10, whose last one may be short. Reigen gets the clients as NumPy arrays, with no option,
@@ -8,6 +8,9 @@ as a step and as a run. JAX by hand and PyTorch have their batches ready on the 
 either loops over each client's own steps or maps all clients with masks, and the faster way counts.
 Its convolutions are matmuls of patches. The step and the loops by hand must have the same weights
 after a round. A run shuffles its clients' examples.
+
+`--estimate` times nothing. It compiles the step and both ways by hand for an absent H200, and
+compares the estimated times of the device, without the host. That needs the extra `gpu-compiler`.
 """
 
 import argparse
@@ -20,10 +23,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from harness import contestants, results, workers
+from jax.sharding import make_single_device_sharding
 
 import research
 from research.algorithms import FedAvg
+from research.algorithms.around_step import AlgorithmStep
 from research.base import Tree
+from research.cost.topology import compiling_for
+from research.hosts.system.hardware import GPUS
+from research.parallel.compiling.hlo import parse
+from research.parallel.compiling.step_time import step_time
 
 BATCH, RATE, CLASSES = 10, 0.05, 10
 TOLERANCE = 1e-3
@@ -58,6 +67,7 @@ def main() -> None:
     parser.add_argument("--models", nargs="+", choices=MODELS, default=[*MODELS])
     parser.add_argument("--clients", type=int, default=50, help="clients of a round (50)")
     parser.add_argument("--blocks", type=int, default=9, help="blocks of each side (9)")
+    parser.add_argument("--estimate", action="store_true", help="estimate rounds on an H200")
     options = parser.parse_args()
     if options.quick:
         options.clients, options.blocks = 3, 2
@@ -65,17 +75,18 @@ def main() -> None:
     workers.confine(workers.available_cpus()[-1:])
 
     before = results.provenance(threads=1)
-    measured = {name: measure(name, options) for name in options.models}
+    compare = estimate if options.estimate else measure
+    measured = {name: compare(name, options) for name in options.models}
     results.table_of_ratios(measured)
     result = {"benchmark": "unequal_clients", "provenance": results.with_final_load(before)}
-    results.write("unequal_clients_1_thread", result | {"models": measured}, options)
+    file = "unequal_clients_on_h200" if options.estimate else "unequal_clients_1_thread"
+    results.write(file, result | {"models": measured}, options)
 
 
-def measure(name: str, options: argparse.Namespace) -> dict[str, Tree]:
-    """Returns the times of all sides for one model, and their ratios."""
-    model = MODELS[name]
+def workload(model: Model, num_clients: int) -> tuple[Weights, list[Client]]:
+    """Returns random initial weights and random clients."""
     random = np.random.default_rng(0)
-    sizes = np.maximum(random.lognormal(np.log(40), 0.8, options.clients), 2).astype(int)
+    sizes = np.maximum(random.lognormal(np.log(40), 0.8, num_clients), 2).astype(int)
     clients = [
         Client(
             random.standard_normal((size, *model.example), np.float32),
@@ -87,6 +98,17 @@ def measure(name: str, options: argparse.Namespace) -> dict[str, Tree]:
         random.standard_normal(shape, np.float32) / np.float32(np.prod(shape[1:]) ** 0.5)
         for shape in model.weights
     ]
+    return start, clients
+
+
+def sizes_of(clients: list[Client]) -> np.ndarray:
+    """Returns the number of examples of each client."""
+    return np.array([len(client.labels) for client in clients], np.int32)
+
+
+def measure(name: str, options: argparse.Namespace) -> dict[str, Tree]:
+    """Returns the times of all sides for one model, and their ratios."""
+    start, clients = workload(MODELS[name], options.clients)
     rounds = {
         "step": own_step(start, clients),
         "JAX, loop": by_hand(start, clients, is_mapped=False),
@@ -116,7 +138,28 @@ def measure(name: str, options: argparse.Namespace) -> dict[str, Tree]:
         ratio: results.paired_ratio(timings[above].cpu, timings[below].cpu)
         for ratio, (above, below) in pairs.items()
     }
-    return {"examples": int(sizes.sum()), "sides": summaries, "ratios": ratios}
+    return {"examples": int(sizes_of(clients).sum()), "sides": summaries, "ratios": ratios}
+
+
+def estimate(name: str, options: argparse.Namespace) -> dict[str, Tree]:
+    """Returns the estimated times of a round on an H200, and their ratio."""
+    start, clients = workload(MODELS[name], options.clients)
+    step, state = initialized_step(start, clients)
+    inspection = research.inspect(step, state, dict(enumerate(clients)), topology="h200:1")
+    seconds = {"step": inspection.time.total}
+
+    sizes = sizes_of(clients)
+    steps = -(-sizes // BATCH)
+    with compiling_for("h200:1") as [device]:
+        like = partial(jax.ShapeDtypeStruct, sharding=make_single_device_sharding(device))
+        shapes = jax.tree.map(lambda x: like(x.shape, x.dtype), (start, padded(clients), sizes))
+        for side, is_mapped in ("JAX, loop", False), ("JAX, vmap", True):
+            program = parse(averaged.lower(*shapes, is_mapped).compile().as_text())
+            trips = steps.max() if is_mapped else steps.mean()  # mapped clients wait for each other
+            seconds[side] = step_time(program, {}, GPUS["h200"], trips=float(trips)).total
+    print(f"{name}: {', '.join(f'{side} {1e3 * each:.2f} ms' for side, each in seconds.items())}")
+    ratio = seconds["step"] / min(seconds["JAX, loop"], seconds["JAX, vmap"])
+    return {"sides": seconds, "ratios": {"step over JAX": {"median": ratio}}}
 
 
 def distance(first: Weights, second: Weights) -> float:
@@ -156,8 +199,8 @@ def mean_loss(weights: Weights, batch: tuple[jax.Array, jax.Array]) -> jax.Array
     return losses(weights, *batch).mean()
 
 
-def own_step(start: Weights, clients: list[Client]) -> Round:
-    """Returns a round of `research.jit`."""
+def initialized_step(start: Weights, clients: list[Client]) -> tuple[AlgorithmStep, Tree]:
+    """Returns a step of `research.jit` with FedAvg, and its first state."""
 
     def local_step(weights: Weights, batch: Client) -> tuple[Weights, jax.Array]:
         loss, gradients = research.value_and_grad(mean_loss)(weights, batch)
@@ -165,7 +208,12 @@ def own_step(start: Weights, clients: list[Client]) -> Round:
 
     step = research.jit(local_step, algorithm=FedAvg(clients_per_round=len(clients)))
     batch = jax.tree.map(lambda x: np.resize(x, (BATCH, *x.shape[1:])), clients[0])
-    state = step.init(lambda: [*map(jnp.asarray, start)], batch)
+    return step, step.init(lambda: [*map(jnp.asarray, start)], batch)
+
+
+def own_step(start: Weights, clients: list[Client]) -> Round:
+    """Returns a round of `research.jit`."""
+    step, state = initialized_step(start, clients)
 
     def one_round() -> Weights:
         nonlocal state
@@ -184,45 +232,55 @@ def round_of_run(start: Weights, clients: list[Client]) -> Callable[[], object]:
     return research.Stepper(experiment, algorithm=algorithm, optimizer=sgd).step
 
 
-def by_hand(start: Weights, clients: list[Client], is_mapped: bool) -> Round:
-    """Returns a round in plain JAX, with all clients padded to the largest one."""
-    sizes = np.array([len(client.labels) for client in clients])
-    most = -(-sizes.max() // BATCH)
+def padded(clients: list[Client]) -> Client:
+    """Returns the batches of all `clients`, padded to the largest: [clients, steps, batch, ...]."""
+    most = -(-sizes_of(clients).max() // BATCH)
 
-    def padded(*arrays: np.ndarray) -> jax.Array:
+    def stacked(*arrays: np.ndarray) -> jax.Array:
         rows = [np.resize(array, (most, BATCH, *array.shape[1:])) for array in arrays]
         return jnp.asarray(np.stack(rows))
 
-    def trained(weights: Weights, client: Client, size: jax.Array) -> Weights:
-        def local_step(number: jax.Array, weights: Weights) -> Weights:
-            is_real = number * BATCH + jnp.arange(BATCH) < size
-            inputs, labels = (array[number] for array in client)
+    return jax.tree.map(stacked, *clients)
 
-            def loss(weights: Weights) -> jax.Array:
-                return losses(weights, inputs, labels, by_patches).mean(where=is_real)
 
-            gradients = jax.grad(loss)(weights)
-            return jax.tree.map(lambda w, g: w - RATE * g, weights, gradients)
+def trained(weights: Weights, client: Client, size: jax.Array) -> Weights:
+    """Returns the weights after an epoch of a padded `client` that has this `size`."""
 
-        return jax.lax.fori_loop(0, -(-size // BATCH), local_step, weights)
+    def local_step(number: jax.Array, weights: Weights) -> Weights:
+        is_real = number * BATCH + jnp.arange(BATCH) < size
+        inputs, labels = (array[number] for array in client)
 
-    @jax.jit
-    def averaged(weights: Weights, data: Client, sizes: jax.Array) -> Weights:
-        if is_mapped:
-            models = jax.vmap(partial(trained, weights))(data, sizes)
-            return [jnp.tensordot(sizes / sizes.sum(), rows, 1) for rows in models]
+        def loss(weights: Weights) -> jax.Array:
+            return losses(weights, inputs, labels, by_patches).mean(where=is_real)
 
-        def add(total: Weights, one: tuple[Client, jax.Array]) -> tuple[Weights, None]:
-            return optax.tree.add_scale(total, one[1] / sizes.sum(), trained(weights, *one)), None
+        gradients = jax.grad(loss)(weights)
+        return jax.tree.map(lambda w, g: w - RATE * g, weights, gradients)
 
-        return jax.lax.scan(add, optax.tree.zeros_like(weights), (data, sizes))[0]
+    return jax.lax.fori_loop(0, -(-size // BATCH), local_step, weights)
 
-    data = jax.tree.map(padded, *clients)
+
+@jax.jit(static_argnames="is_mapped")
+def averaged(weights: Weights, data: Client, sizes: jax.Array, is_mapped: bool) -> Weights:
+    """Returns the weights after a round."""
+    if is_mapped:
+        models = jax.vmap(partial(trained, weights))(data, sizes)
+        return [jnp.tensordot(sizes / sizes.sum(), rows, 1) for rows in models]
+
+    def add(total: Weights, one: tuple[Client, jax.Array]) -> tuple[Weights, None]:
+        return optax.tree.add_scale(total, one[1] / sizes.sum(), trained(weights, *one)), None
+
+    return jax.lax.scan(add, optax.tree.zeros_like(weights), (data, sizes))[0]
+
+
+def by_hand(start: Weights, clients: list[Client], is_mapped: bool) -> Round:
+    """Returns a round in plain JAX."""
+    sizes = sizes_of(clients)
+    data = padded(clients)
     weights = start
 
     def one_round() -> Weights:
         nonlocal weights
-        weights = averaged(weights, data, sizes)
+        weights = averaged(weights, data, sizes, is_mapped)
         return jax.block_until_ready(weights)
 
     return one_round
