@@ -119,7 +119,7 @@ def test_a_capacity_is_compiled_when_a_batch_first_needs_it(capsys):
     gradient(17)
     gradient(64)
     with jax.no_tracing(True):
-        for length in 9, 24, 60:
+        for length in 13, 20, 60:
             gradient(length)
 
 
@@ -136,10 +136,12 @@ SHARING = [
 APART = [PaddedLoss("causal", "dropout"), PaddedLoss("keys"), PaddedLoss("unmasked")]
 
 
+@pytest.mark.parametrize("has_windows", exhaustive_after(1, [True, False]))
 @pytest.mark.parametrize("loss", exhaustive_after(1, SHARING + APART), ids=str)
-def test_a_list_has_a_shared_prefix_once(monkeypatch, void, loss):
+def test_a_list_has_a_shared_prefix_once(monkeypatch, void, loss, has_windows):
     """The prompts' batch has 58 % real tokens, and 27 % distinct ones."""
-    capacity = Capacity(5 / 16, targets=1, shares_prefixes=True, has_windows=False)
+    capacity = Capacity(5 / 16, targets=1, shares_prefixes=True, has_windows=has_windows)
+    monkeypatch.setattr(program, "SHORTEST_FOR_WINDOWS", 0)
     monkeypatch.setattr(Probe, "saving", lambda *_: Saving(Capacities(capacity), 1))
     assert_same_results(loss, ["two prompts", "equal rows"])
     assert void == [loss in APART] * 2
@@ -163,7 +165,7 @@ def test_a_reference_pass_and_a_head_get_only_their_tokens(monkeypatch, void):
     expected = jax.jit(partial(step, jax.grad))(*arguments)
     # The lists add in another order, and the largest gradients are near 10.
     jax.tree.map(partial(np.testing.assert_allclose, rtol=0, atol=1e-4), actual, expected)
-    capacity = Capacity(3 / 8, targets=1 / 4, shares_prefixes=True, has_windows=False)
+    capacity = Capacity(5 / 16, targets=1 / 4, shares_prefixes=True, has_windows=True)
     assert savings[0].padding == Capacities(capacity, capacity) and void == [False, False]
 
 

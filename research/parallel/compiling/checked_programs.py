@@ -23,7 +23,8 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system import jax_internals
-from research.parallel.compiling.deadlocks import REPEATED_BATCHES, may_hang
+from research.parallel.compiling.deadlocks import REPEATED_BATCHES, REPETITION, may_hang
+from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.surroundings import OUTERMOST, Capacities, Outermost, Padding
 from research.parallel.jaxprs.tracing import NEW_PRIMITIVES, known_primitives
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
@@ -219,10 +220,14 @@ class CheckedProgram:
     ) -> Outermost:
         """Returns `outermost` without its lists of tokens, if a replica cannot repeat a batch."""
         with OUTERMOST(outermost):
-            lowered = self._with_xla_options().lower(*arguments, **named)
+            traced = self._with_xla_options().trace(*arguments, **named)
+            scopes = map(jax_internals.scopes_of, equations_of(traced.jaxpr))
+            if not any(REPETITION in names for names in scopes):
+                return outermost
+            lowered = traced.lower()
             start = time.perf_counter()
             compiled = compile_with(lowered, None)
-        if may_hang(compiled.as_text(), REPEATED_BATCHES):
+        if may_hang(compiled.as_text() or "", REPEATED_BATCHES):
             warn_of_cost(
                 "the step computes its padding after all: on this mesh, it has a collective that "
                 "waits for all replicas, so one of them could not repeat a batch alone"

@@ -38,12 +38,12 @@ LEAST_WORK = 10**9
 """Number of multiplications in a loss below which further programs take longer than they save."""
 LEAST_SHARE = 0.2
 """Share of the token-wise multiplications from which a list pays for its gathers."""
-STEPS_OF_CAPACITY = 8
+STEPS_OF_CAPACITY = 16
 """Number of capacities that a step may take. Each is compiled when a batch first needs it."""
 STEPS_WITH_MARGIN = 32
 """The same for a capacity that stays, of which only one is compiled."""
 FULLEST_FOR_WINDOWS = 0.5
-"""Share of real tokens up to which windows save more attention than they compute twice."""
+"""Share of listed tokens up to which windows save more attention than they compute twice."""
 NAMES = OF_LOSS, OF_FORWARD
 Marks = dict[str, list[jax.Array]]
 """The fields of all `Demand`s in a step."""
@@ -121,7 +121,7 @@ class Probe:
 
         shares_prefixes = rounded(demand.distinct) < rounded(demand.tokens)
         tokens = rounded(demand.distinct if shares_prefixes else demand.tokens)
-        has_windows = platform() == "cpu" and rounded(demand.tokens) <= FULLEST_FOR_WINDOWS
+        has_windows = platform() == "cpu" and tokens <= FULLEST_FOR_WINDOWS
         capacity = Capacity(tokens, rounded(demand.targets), shares_prefixes, has_windows)
         # Stages share an LM head in rows, but the last one gets its whole list.
         stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) if name == OF_LOSS else 1

@@ -310,11 +310,11 @@ def is_move(equation: JaxprEqn, flow: Flow) -> bool:
     return equation.primitive.name in MOVES
 
 
-def resized(node: Node, rows: int, tokens: int) -> JaxprEqn:
-    """Returns an equation for arrays with so many `rows` and `tokens` along its links."""
+def resized(node: Node, sizes: Sequence[int]) -> JaxprEqn:
+    """Returns an equation for arrays with these `sizes` along its links."""
     equation = node.equation
-    for link in node.links:
-        equation = _resized(equation, link, rows if link.is_example else tokens)
+    for link, size in zip(node.links, sizes, strict=True):
+        equation = _resized(equation, link, size)
     return equation
 
 

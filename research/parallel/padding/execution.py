@@ -151,7 +151,9 @@ class _Values:
                 operands.append(self._converted(whole, tuple(sizes), None, result))
             else:
                 operands.append(self.read(atom, None))
-        return bind(resized(node, *self._contents[result.tokens].entries.shape), operands)
+        devices, capacity = self._contents[result.tokens].entries.shape
+        of_links = [devices if link.is_example else capacity for link in node.links]
+        return bind(resized(node, of_links), operands)
 
     def _converted(
         self, array: jax.Array, whole: Shape, old: Listing | None, new: Listing | None
@@ -202,8 +204,12 @@ class _Values:
         listings = [self._lists.listings[output] for output in attention.outputs]
         tokens = listings[0].tokens
         entries, slots = self._contents[tokens]
-        is_live = (slots < entries.shape[1]).reshape(len(slots), -1, tokens.length)
-        results = in_windows(self._flow, attention, partial(self.read, listing=None), is_live)
+        is_key = slots < entries.shape[1]
+        # A token of a shared prefix is a key in all its rows, but a query only in its leader.
+        is_query = jnp.take_along_axis(entries, slots, 1, mode="clip") == jnp.arange(slots.shape[1])
+        marks = jnp.stack([is_query & is_key, is_key]).reshape(2, len(slots), -1, tokens.length)
+        read = partial(self.read, listing=None)
+        results = in_windows(self._flow, attention, read, *marks)
         for output, listing, rows in zip(attention.outputs, listings, results, strict=True):
             self._forms[output, listing] = self._converted(rows, shape(output), None, listing)
 

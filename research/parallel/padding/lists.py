@@ -34,7 +34,7 @@ from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.padding.axes import Flow, Node, Place, Places, Stream
 from research.parallel.padding.bounds import aligned
-from research.parallel.padding.windows import Attention, attentions_in
+from research.parallel.padding.windows import Attention, Quarters, attentions_in
 
 
 class TokenList(NamedTuple):
@@ -119,8 +119,9 @@ class _Key(NamedTuple):
 class Choice:
     """The lists of a `flow`, whose rows so many `groups` of devices and microbatches divide."""
 
-    def __init__(self, flow: Flow, groups: int, has_one_row: bool, has_windows: bool):
-        self._has_windows = has_windows
+    def __init__(self, flow: Flow, groups: int, has_one_row: bool, windows: Sequence[Quarters]):
+        """Attention may run in any of the `windows`, if there are some."""
+        self._windows = windows
         self._has_one_row = has_one_row
         self._of_heads = self._after_heads(flow)
         work = Counter[_Key]()
@@ -222,8 +223,9 @@ class Choice:
                 lists.listings.pop(results[0], None)
             if any(map(lists.of, results)):
                 wanted.update(variables(node.equation.invars))
-        if self._has_windows:
+        if self._windows:
             for attention in attentions_in(flow, lists.listings):
+                attention.windows = self._windows
                 self._add_windows(flow, attention, lists)
         return lists
 

@@ -96,7 +96,7 @@ class _Liveness:
         bounds = self.bounds.computed.get(variable)
         if bounds is not None and need.bounded is not NONE and bounds is not ORDINARY:
             excludes_zero = jnp.logical_or(bounds.low > 0, bounds.high < 0)
-            marks = marks | (need.bounded & _stored(excludes_zero))
+            marks = marks | (need.bounded & stored(excludes_zero))
         if (id(marks), listing) not in self._kept:  # most equations hand their marks on
             self._kept[id(marks), listing] = marks
             self.tokens = united(self.tokens, listing.in_stream(marks))
@@ -188,11 +188,11 @@ class _Liveness:
         operands = self.bounds.of_operands(node)
         if node.equation.primitive.name == "reduce_max":
             is_read = either(*need)
-            terms = is_read & _stored(may_be_maximum(node, *operands))
+            terms = is_read & stored(may_be_maximum(node, *operands))
             needs = [Need(terms, is_read)]
         else:
             has_zero = reduce(jnp.logical_or, [bounds.is_zero for bounds in operands])
-            terms = need.exact & _stored(jnp.logical_not(has_zero))
+            terms = need.exact & stored(jnp.logical_not(has_zero))
             needs = self._through_product(node, need) if len(operands) == 2 else [need]
         if attention := self._lists.attentions.get(id(node)):
             self._keep_terms(node, terms, self._lists.listings[attention.outputs[0]])
@@ -303,18 +303,18 @@ def _joined(first: Need, second: Need) -> Need:
 def _unless(is_idle: jax.Array | bool, need: Need) -> Need:
     if is_idle is False:
         return need
-    is_used = _stored(jnp.logical_not(is_idle))
+    is_used = stored(jnp.logical_not(is_idle))
     return Need(*(marks if marks is NONE else marks & is_used for marks in need))
 
 
-def _stored(flags: jax.Array) -> jax.Array:
+def stored(flags: jax.Array) -> jax.Array:
     """Keeps XLA from computing the bounds behind a mask again for each row that reads them."""
     return jax.lax.optimization_barrier(flags) if jnp.ndim(flags) > 1 else flags
 
 
 @jax.jit
 def _without_zeros(need: Need, bounds: Bounds) -> Need:
-    return Need(need.exact & _stored(jnp.logical_not(bounds.is_zero)), need.exact | need.bounded)
+    return Need(need.exact & stored(jnp.logical_not(bounds.is_zero)), need.exact | need.bounded)
 
 
 def _before_shift(node: Node, marks: Marks) -> Marks:

@@ -32,7 +32,7 @@ from research.parallel.padding.bounds import (
     may_be_maximum,
 )
 from research.parallel.padding.lists import ByList, Listing, Lists, TokenList, united
-from research.parallel.padding.liveness import ALL, NONE, Marks, either
+from research.parallel.padding.liveness import ALL, NONE, Marks, either, stored
 
 
 def leaders_of(
@@ -162,7 +162,7 @@ class _Differences:
             if equation.primitive.name == "reduce_max":
                 idle = [~may_be_maximum(node, *bounds)]
             for is_idle in idle:  # such a term has no effect in either row
-                marks = marks & jnp.logical_not(is_idle & self._of_leaders(is_idle, axis))
+                marks = marks & stored(~(is_idle & self._of_leaders(is_idle, axis)))
         if jnp.ndim(marks):
             marks = after_shift(node, cast(jax.Array, marks))
 

@@ -34,6 +34,7 @@ from research.parallel.padding.execution import Contents, run_on_lists
 from research.parallel.padding.lists import ByList, Choice, TokenList
 from research.parallel.padding.liveness import live_tokens
 from research.parallel.padding.prefixes import leaders_of, unequal_tokens
+from research.parallel.padding.windows import AFTER_PREFIXES, SQUARES, Quarters
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.mesh import platform
 
@@ -98,8 +99,10 @@ class ListedProgram:
         facts = dict.fromkeys(weights, WEIGHT) | {v: described(v) for v in batch}
         flow = flow_of(program, [facts.get(variable, KNOWN) for variable in program.invars])
         wants_windows = capacity.has_windows if capacity else platform() == "cpu"
-        has_windows = wants_windows and tokens.length >= SHORTEST_FOR_WINDOWS
-        choice = Choice(flow, num_parts("batch") * microbatches, rows == 1, has_windows)
+        windows: Sequence[Quarters] = ()
+        if wants_windows and tokens.length >= SHORTEST_FOR_WINDOWS:
+            windows = AFTER_PREFIXES if capacity and capacity.shares_prefixes else SQUARES
+        choice = Choice(flow, num_parts("batch") * microbatches, rows == 1, windows)
         return cls(flow, choice, [*batch], microbatches) if choice.work else None
 
     def mark_demand(self, inputs: Sequence[jax.Array], name: str) -> None:
@@ -139,7 +142,7 @@ class ListedProgram:
         for tokens, is_live in live.items():
             devices, rows = self._groups(tokens).shape
             share = capacity.targets if tokens.is_head else capacity.tokens
-            size = 8 * max(math.ceil(share * rows * tokens.length / 8), 1)  # as kernels prefer
+            size = 16 * max(math.ceil(share * rows * tokens.length / 16), 1)  # as float8 needs
             size = min(size, rows * tokens.length)
             positions = sources[tokens] % rows * tokens.length + jnp.arange(tokens.length)
             is_live = is_live.reshape(devices, -1)

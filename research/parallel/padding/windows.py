@@ -3,6 +3,8 @@
     real tokens of 256     40  256   20   70
     computed               64  256   64  128
 
+After a shared prefix, only a row's own tokens are queries, so these get a window of their own.
+
 A CPU has no fused kernel, so the scores of whole rows would take most of a small model's time. The
 backward pass computes the scores again, since a branch would else store those of all lengths.
 """
@@ -14,19 +16,35 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend.core import Var
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import Arrays
 from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.dimensions.splits import shape_of_part
 from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.running import bind
-from research.parallel.padding.axes import Flow, Node, Place, Places, links_to, resized
-from research.parallel.padding.bounds import by_token, resized_shape
+from research.parallel.padding.axes import Flow, Link, Node, Place, Places, links_to, resized
+from research.parallel.padding.bounds import by_token
 from research.parallel.spmd.side_by_side import in_any_model
 
-QUARTERS = 1, 2, 4
-"""The lengths of the windows, in quarters of a row."""
+
+class Quarters(NamedTuple):
+    """The lengths of two windows, in quarters of a row."""
+
+    queries: int
+    keys: int
+
+
+SQUARES = Quarters(1, 1), Quarters(2, 2), Quarters(4, 4)
+AFTER_PREFIXES = Quarters(1, 2), Quarters(1, 4), Quarters(2, 4), Quarters(4, 4)
+"""The forms among which a row takes the first that fits. Each one is compiled."""
+
+
+class _Window(NamedTuple):
+    start: jax.Array
+    size: int
 
 
 class _Cut(NamedTuple):
@@ -59,6 +77,7 @@ class Attention:
     nodes: list[Node] = field(default_factory=list)
     values: set[Var] = field(default_factory=set)
     outputs: list[Var] = field(default_factory=list)
+    windows: Sequence[Quarters] = SQUARES
 
 
 def attentions_in(flow: Flow, listed: Container[Var]) -> Iterator[Attention]:
@@ -91,14 +110,21 @@ def _can_be_cut(flow: Flow, node: Node, inside: Container[Var]) -> bool:
 
 
 def in_windows(
-    flow: Flow, attention: Attention, read: Callable[[Atom], jax.Array], is_live: jax.Array
+    flow: Flow,
+    attention: Attention,
+    read: Callable[[Atom], jax.Array],
+    is_query: jax.Array,
+    is_key: jax.Array,
 ) -> Arrays:
-    """Returns the rows of the outputs. `is_live` [devices, rows of each, length] has the tokens
-    that count, and `read` returns the rows of an input. All devices and models share a window."""
-    devices, rows, length = is_live.shape
+    """Returns the rows of the outputs. The marks are [devices, rows of each, length], and `read`
+    returns the rows of an input. All devices and models share a window."""
+    devices, rows, length = is_key.shape
     nodes, inputs = _with_masks(flow, attention)
+    numbers = {_key(cut): number for number, cut in enumerate(inputs)}
     outputs = [_Cut(variable, flow.places(variable)) for variable in attention.outputs]
-    lengths = [-(-length * quarters // 4) for quarters in QUARTERS]
+    of_queries = _links_of_queries(nodes, outputs) if attention.windows != SQUARES else set()
+    forms = attention.windows if of_queries else SQUARES
+    lengths = -(-length * np.array(forms) // 4)  # [forms, 2]
 
     # Each place gets an axis of its own. A turn of the loop has one row of each device.
     shared = {}
@@ -112,33 +138,42 @@ def in_windows(
             array = array.reshape(*sizes[:axis], devices, rows, *sizes[axis + 1 :])
             by_turn[number] = jnp.moveaxis(array, axis + 1, 0)
 
-    def in_window(size: int, first: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
-        start = jnp.minimum(first, length - size)
-        values = {}
-        for number, cut in enumerate(inputs):
-            array = arrays[number]
-            _, names = by_token(shape(cut.atom), cut.places)
-            for axis in (names.index(place) for place in cut.places if not place.is_example):
-                array = jax.lax.dynamic_slice_in_dim(array, start, size, axis)
-            if cut.places:
-                array = array.reshape(resized_shape(shape(cut.atom), cut.places, devices, size))
-            values[_key(cut)] = array
+    def in_window(sizes: np.ndarray, firsts: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
+        queries, keys = map(_Window, jnp.minimum(firsts, length - sizes), sizes.tolist())
+        if not of_queries:
+            queries = keys
+
+        def window_of(link: Link) -> _Window:
+            if link.is_example:
+                return _Window(jnp.int32(0), devices)
+            return queries if id(link) in of_queries else keys
+
+        values: dict[tuple[int, Places], jax.Array] = {}
         for node in nodes:
-            operands = [values[_key(cut)] for cut in _operands(node)]
+            windows = [*map(window_of, node.links)]
+            operands = []
+            for number, cut in enumerate(_operands(node)):
+                if _key(cut) in values:
+                    operands.append(values[_key(cut)])
+                else:
+                    by_place = dict(zip(node.of_operand(number), windows, strict=True))
+                    operands.append(_from_row(arrays[numbers[_key(cut)]], cut, by_place))
             with jax_internals.traced_like(node.equation, jax.sharding.get_abstract_mesh()):
-                results = bind(resized(node, devices, size), operands)
+                results = bind(resized(node, [window.size for window in windows]), operands)
             values.update(zip(map(_key, _results(node)), results, strict=True))
-        return [_in_row(values[_key(cut)], cut, devices, size, start) for cut in outputs]
+        return [_in_row(values[_key(cut)], cut, devices, queries) for cut in outputs]
 
     @partial(jax.checkpoint, prevent_cse=False)
     def turn(marks: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
-        first = marks.argmax()
-        needed = jnp.where(marks, jnp.arange(length) + 1 - first, 0).max()
+        firsts = marks.argmax(1)
+        needed = jnp.where(marks, jnp.arange(length) + 1 - firsts[:, None], 0).max(1)
         # Without a checkpoint of its own, a branch would write zeros for the scores of the others.
-        branches = [jax.checkpoint(partial(in_window, size), prevent_cse=False) for size in lengths]
-        return jax.lax.switch((needed > jnp.array(lengths)).sum(), branches, first, shared | arrays)
+        branches = [jax.checkpoint(partial(in_window, each), prevent_cse=False) for each in lengths]
+        fits = (needed <= lengths).all(1)
+        return jax.lax.switch(fits.argmax(), branches, firsts, shared | arrays)
 
-    results = jax.lax.map(lambda both: turn(*both), (in_any_model(is_live.any(0)), by_turn))
+    marks = in_any_model(jnp.stack([is_query.any(0), is_key.any(0)], axis=1))  # [rows, 2, length]
+    results = jax.lax.map(lambda both: turn(*both), (marks, by_turn))
     in_rows = []
     for array, (atom, places) in zip(results, outputs, strict=True):
         axis = _axis_of_examples(by_token(shape(atom), places)[1])
@@ -154,15 +189,51 @@ def _axis_of_examples(names: Sequence[object]) -> int | None:
     return next((n for n, name in enumerate(names) if getattr(name, "is_example", False)), None)
 
 
-def _in_row(array: jax.Array, cut: _Cut, devices: int, size: int, start: jax.Array) -> jax.Array:
+def _links_of_queries(nodes: Sequence[Node], outputs: Sequence[_Cut]) -> set[int]:
+    """Returns the `id`s of the links whose tokens become those of the `outputs`. There are none if
+    a value also has the keys along the same axis."""
+    computed = {_key(cut) for node in nodes for cut in _results(node)}
+    has_queries = {(_key(cut), place): True for cut in outputs for place in cut.places}
+    links = set[int]()
+    for node in reversed(nodes):
+        for link in (link for link in node.links if not link.is_example):
+            results = zip(map(_key, _results(node)), link.results, strict=True)
+            roles = {has_queries.get((key, place), False) for key, place in results if place}
+            if len(roles) > 1:
+                return set()
+            is_query = any(roles)
+            if is_query:
+                links.add(id(link))
+            for key, place in zip(map(_key, _operands(node)), link.operands, strict=True):
+                if place is None or key not in computed:
+                    continue
+                if has_queries.setdefault((key, place), is_query) != is_query:
+                    return set()
+    return links
+
+
+def _from_row(array: jax.Array, cut: _Cut, windows: dict[Place | None, _Window]) -> jax.Array:
+    """Returns the windows of an input that has an axis for each place."""
+    sizes = shape(cut.atom)
+    _, names = by_token(sizes, cut.places)
+    for place in cut.places:
+        start, size = windows[place]
+        if not place.is_example:
+            array = jax.lax.dynamic_slice_in_dim(array, start, size, names.index(place))
+        sizes = shape_of_part(sizes, place.split, size, place.length)
+    return array.reshape(sizes) if cut.places else array
+
+
+def _in_row(array: jax.Array, cut: _Cut, devices: int, window: _Window) -> jax.Array:
     """Returns an output with zeros around its window, and with an axis for each place."""
     sizes, names = by_token(shape(cut.atom), cut.places)
     [axis] = [names.index(place) for place in cut.places if not place.is_example]
     whole = [*sizes]
     if (examples := _axis_of_examples(names)) is not None:
         whole[examples] = devices
-    window = array.reshape(*whole[:axis], size, *whole[axis + 1 :])
-    return jax.lax.dynamic_update_slice_in_dim(jnp.zeros(whole, array.dtype), window, start, axis)
+    part = array.reshape(*whole[:axis], window.size, *whole[axis + 1 :])
+    zeros = jnp.zeros(whole, array.dtype)
+    return jax.lax.dynamic_update_slice_in_dim(zeros, part, window.start, axis)
 
 
 def _with_masks(flow: Flow, attention: Attention) -> tuple[list[Node], list[_Cut]]:

@@ -47,7 +47,7 @@ from research.parallel.rewrites.own_axes import with_our_axes
 from research.parallel.rewrites.patterns import Find, replacing
 from research.parallel.rewrites.precision import in_bfloat16, in_float8, wide_sums
 from research.parallel.spmd.layout import is_split
-from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.mesh import has_global_barriers, platform
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -219,8 +219,12 @@ PADDING = Pass(
     Stage.BATCH,
     [
         Need("no `context`", lambda _: _devices("context") == 1),
-        # Replicas repeat a batch independently, and the messages of stages wait for all of them.
-        Need("no replicas with stages", lambda _: min(_devices("replica"), _devices("stage")) == 1),
+        # Replicas repeat a batch independently, so no collective in it may wait for all of them.
+        Need("no stages within replicas", lambda _: 1 in (_devices("replica"), _devices("stage"))),
+        Need(
+            "no sharded replicas on TPUs",
+            lambda _: _devices("replica") in (1, _devices()) or not has_global_barriers(),
+        ),
     ],
 )
 OFFLOADING = Pass(

@@ -307,8 +307,12 @@ def draw(seed, subject=None):
         return case._replace(method=subject, layout=choose.choice(METHODS[subject]))
     if subject == "padding":  # the probe for padding does not look into a loop
         case = without(case, "scan")
-        model = choose.choice([*WITH_TOKENS])
-        return case._replace(fires=subject, model=model, layout=choose.choice(LAYOUTS[:4:3]))
+        return case._replace(
+            fires=subject,
+            model=choose.choice([*WITH_TOKENS]),
+            layout=choose.choice(LAYOUTS[:4:3]),
+            around=choose.choice([(), (), ("models",)]),
+        )
     if subject == "sparse rows":  # all other parts would move the rows that no token reads
         case = without(case, "scan", "MultiSteps", "masters", "two losses")
         return case._replace(
@@ -447,7 +451,7 @@ def with_masks(choose, case):
     return case._replace(
         model="padded",
         idioms=tuple(idioms),
-        layout={"mesh": {}},
+        layout=layout_of([choose.choice([*["plain"] * 4, "data", "remat", "1f1b", "zb-h1"])]),
         optimizer=choose.choice(["sgd", "plain sgd"]),  # others would hide a gradient's scale
         fires="padding" if reader is None else None,
     )
