@@ -4,7 +4,8 @@
 
 Each side is a process that computes in float32. Both must have the same loss, and write the same
 tokens. Loading is measured once, with downloaded files and without imports. The first step and the
-first text include our compilation, with an empty cache. Memory is the peak after the steps.
+first text include our compilation, with an empty cache. Memory is the peak after the steps. The
+8 sampled answers are half as long as a written text, and their prompt three times as long as they.
 """
 
 import math
@@ -17,7 +18,8 @@ from harness import results, workers
 
 SIDES = ("reigen", "peft")
 PROMPT = list(range(100, 116))
-GOALS = {"load": 1.5, "step": 1.0, "memory": 1.2, "token": 0.5}
+ANSWERS = 8
+GOALS = {"load": 1.5, "step": 1.0, "memory": 1.2, "token": 0.5, "answers": 0.5}
 """Largest ratio of our CPU time or memory to theirs."""
 
 Calls = dict[str, list[dict[str, Any]]]
@@ -72,6 +74,9 @@ def main() -> None:
         loads = in_turns(sides, 1, "load", batch=options.batch, context=options.context)
         steps = in_turns(sides, 1 + options.rounds, "step", tokens=tokens.tolist())
         texts = in_turns(sides, 1 + options.rounds, "write", prompt=PROMPT, length=options.tokens)
+        length = options.tokens // 2
+        group = {"prompt": [*range(100, 100 + 3 * length)], "length": length, "count": ANSWERS}
+        answers = in_turns(sides, 1 + options.rounds, "answer", **group)
     losses, written = ([calls[side][0]["result"] for side in SIDES] for calls in (steps, texts))
     if not math.isclose(*losses, rel_tol=1e-4) or written[0] != written[1]:
         raise SystemExit(f"the sides differ: the losses are {losses}, and the tokens {written}")
@@ -83,6 +88,7 @@ def main() -> None:
         "memory": compared(steps, slice(-1, None), "gigabytes"),
         "first text": compared(texts, first),
         "token": compared(texts, later, count=options.tokens),
+        "answers": compared(answers, later),
     }
     rows = [[name, *(f"{value:.3f}" for value in row.values())] for name, row in figures.items()]
     results.table(["CPU seconds or GB", *SIDES, "ratio"], rows)

@@ -7,6 +7,7 @@ Its functions return their result, their seconds, their CPU seconds and the peak
     load     goes from the model's name to a model with adapters, and its tokenizer
     step     trains on a batch of tokens, and returns the loss
     write    returns the most likely tokens after a prompt, with untrained adapters
+    answer   samples several answers to a prompt, and returns their shape
 """
 
 import resource
@@ -32,8 +33,8 @@ def reigen(name: str) -> Functions:
     import tokenizers  # noqa: F401 (the time to load leaves out imports)
     from huggingface_hub import snapshot_download  # noqa: F401
 
+    from research import generate
     from research.experiment import Experiment, HuggingFace, LoRA, TextConfig
-    from research.models.sampling.generation import Decoding, Generator, Sampling, keys_of_texts
     from research.runs.preparation.prepare import prepare
 
     held: dict[str, Any] = {}
@@ -55,18 +56,19 @@ def reigen(name: str) -> Functions:
         held["state"], metrics = jax.block_until_ready(programs.step(state, batch))
         return float(metrics["loss"])
 
-    def write(prompt: list[int], length: int) -> list[int]:
-        engine, context = held["engine"], held["setup"].experiment.model.max_context
+    def untrained() -> Any:
         if "untrained" not in held:
-            held["untrained"] = held["programs"].init()
-            held["generator"] = Generator(engine.model, engine.single.jit)
-        keys = keys_of_texts(jax.random.key(0), 1)
-        chunks = held["generator"].sliding_pieces(
-            held["untrained"], [prompt], length, (1, context), keys, Decoding(Sampling(0))
-        )
-        return np.concatenate(list(chunks), axis=1)[0].tolist()
+            [held["untrained"]] = held["engine"].modules(held["programs"].init())
+        return held["untrained"]
 
-    return {"load": load, "step": step, "write": write}
+    def write(prompt: list[int], length: int) -> list[int]:
+        return generate(untrained(), [prompt], length, temperature=0).tokens[0].tolist()
+
+    def answer(prompt: list[int], length: int, count: int) -> tuple[int, ...]:
+        key = jax.random.key(0)
+        return generate(untrained(), [prompt], length, key=key, answers=count).tokens.shape
+
+    return {"load": load, "step": step, "write": write, "answer": answer}
 
 
 def peft(name: str) -> Functions:
@@ -100,7 +102,14 @@ def peft(name: str) -> Functions:
         options = {"max_new_tokens": length, "do_sample": False, "eos_token_id": None}
         return held["model"].generate(torch.tensor([prompt]), **options)[0, len(prompt) :].tolist()
 
-    return {"load": load, "step": step, "write": write}
+    def answer(prompt: list[int], length: int, count: int) -> tuple[int, ...]:
+        options = {"max_new_tokens": length, "do_sample": True, "top_k": 0, "eos_token_id": None}
+        texts = held["model"].generate(
+            torch.tensor([prompt]), num_return_sequences=count, **options
+        )
+        return tuple(texts[:, len(prompt) :].shape)
+
+    return {"load": load, "step": step, "write": write, "answer": answer}
 
 
 def measured(function: Callable[..., Any]) -> Callable[..., dict[str, Any]]:
