@@ -107,7 +107,8 @@ def refuse_data_in_reach(code: object, data: Tree) -> None:
         if any(_has_values_of(each, array) for each in private) and not _is_plain(array):
             raise UserError(
                 f"{_Labels().of(name, array)} holds the training data, which `public_weights` "
-                "cannot declare public: let `create` and the step read only its `shape`"
+                "cannot declare public: keep it out of `create`, the step and the objects that "
+                "they use, or read only its `shape`"
             )
 
 
