@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from huggingface_hub import snapshot_download
 
 from harness.workers import serve
 
@@ -27,16 +28,21 @@ RANK = 8
 Functions = dict[str, Callable[..., Any]]
 
 
+def downloaded(name: str) -> str:
+    """Returns the folder of a model. Each side calls this before it is timed."""
+    return snapshot_download(name, allow_patterns=["*.json", "*.txt", "model*.safetensors"])
+
+
 def reigen(name: str) -> Functions:
     """Returns the functions of our side."""
     import jax
     import tokenizers  # noqa: F401 (the time to load leaves out imports)
-    from huggingface_hub import snapshot_download  # noqa: F401
 
     from research import generate
     from research.experiment import Experiment, HuggingFace, LoRA, TextConfig
     from research.runs.preparation.prepare import prepare
 
+    downloaded(name)
     held: dict[str, Any] = {}
 
     def load(batch: int, context: int) -> None:
@@ -74,11 +80,10 @@ def reigen(name: str) -> Functions:
 def peft(name: str) -> Functions:
     """Returns the functions of `transformers` with `peft`."""
     import torch
-    from huggingface_hub import snapshot_download
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    folder = snapshot_download(name, allow_patterns=["*.json", "*.txt", "model*.safetensors"])
+    folder = downloaded(name)
     held: dict[str, Any] = {}
 
     def load(batch: int, context: int) -> None:
