@@ -112,7 +112,7 @@ class RunStep:
         self.compilation.pipeline = self.passes.stages
         self.facts = facts_for_passes(built, self.mesh.size)
         self.skips_padding = False
-        """Whether a traced gradient has skipped padding."""
+        """Whether the last traced gradient has skipped padding."""
 
         built.frozen.abstract = layout.frozen
         if jax.tree.leaves(layout.frozen):
@@ -323,7 +323,7 @@ class RunStep:
         rows = jnp.arange(num_rows(batch))
         keys = jax.vmap(lambda row: jax.random.fold_in(key, row))(rows)
         batch = batch | {"keys": constrain(keys, "batch")}
-        self.skips_padding |= capacity_of_losses() is not None
+        self.skips_padding = capacity_of_losses() is not None
         of_objective = partial(in_parts, self.built, self.passes, parameters, buffers, batch)
         loss = self.built.loss
         if isinstance(loss, Turns) and (self.passes.stages or self.plan.microbatches > 1):

@@ -24,6 +24,7 @@ from research.parallel.compiling.deadlocks import REPETITION
 from research.parallel.dimensions.work import work_of
 from research.parallel.gradients import engine, padding_probe
 from research.parallel.gradients.padding_probe import Probe, Saving
+from research.parallel.jaxprs.graph import depending_on
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.surroundings import Capacities, Capacity, Padding
 from research.parallel.padding import program, steps
@@ -130,6 +131,7 @@ def test_a_batch_that_exceeds_its_capacity_runs_as_written(monkeypatch, void):
 
 
 SHARING = [
+    PaddedLoss("sliding", "relu", "answers"),
     PaddedLoss("added causal", "rotated", "shifted", "scan"),
     PaddedLoss("causal", "relu", "preference", "checkpoint"),
 ]
@@ -145,6 +147,21 @@ def test_a_list_has_a_shared_prefix_once(monkeypatch, void, loss, has_windows):
     monkeypatch.setattr(Probe, "saving", lambda *_: Saving(Capacities(capacity), 1))
     assert_same_results(loss, ["two prompts", "equal rows"])
     assert void == [loss in APART] * 2
+
+
+def test_a_proof_is_kept_apart_from_the_normalization_of_its_data():
+    """XLA did not finish such a GRPO step for an H200 in ten minutes, if it could fuse the two."""
+
+    def loss(w, x, rewards):
+        return ((x @ w).sum(-1) * jax.nn.relu(rewards - rewards.mean(1, keepdims=True))).sum()
+
+    x, mask = padded_inputs()
+    traced = jax.make_jaxpr(loss)(EXPERTS[0], x, mask)
+    listed = program.ListedProgram.of(traced, traced.invars[:1], traced.invars[1:], None)
+    proof = jax.make_jaxpr(lambda *inputs: listed._live(inputs))(EXPERTS[0], x, mask)
+    unstored = [each for each in proof.eqns if each.primitive.name != "optimization_barrier"]
+    readers = {each.primitive.name for each in depending_on(unstored, proof.invars)}
+    assert "reduce_sum" in readers and "eq" not in readers  # by which the proof finds zeros
 
 
 def test_a_reference_pass_and_a_head_get_only_their_tokens(monkeypatch, void):
@@ -421,7 +438,7 @@ def test_an_algorithm_around_a_step_skips_padding(monkeypatch, capsys, method, s
         return jitted.unreplicate(jitted(state, data))
 
     printed = with_and_without_skipping(monkeypatch, capsys, train)
-    assert SKIPS in printed and "after all" not in printed
+    assert SKIPS in printed and "computes its padding" not in printed
 
 
 @pytest.mark.parametrize("shift", exhaustive_after(1, [1, 0]))
@@ -446,7 +463,8 @@ def test_sharded_replicas_get_lists_only_if_one_can_repeat_a_batch(monkeypatch, 
     forget_printed()
     with_capacity(monkeypatch, 0.5)
     printed = with_and_without_skipping(monkeypatch, capsys, train)
-    assert ("computes its padding after all" in printed) == bool(shift)
+    assert ("computes its padding" in printed) == bool(shift)
+    assert (SKIPS in printed) != bool(shift)
 
 
 def padded_run(kind, form="right", **settings):
@@ -473,6 +491,7 @@ def padded_run(kind, form="right", **settings):
 
 
 TWO_REPLICAS = {"replica": 2, "data": 1}
+INTERLEAVED = {"pipeline.schedule": "interleaved", "model.layers": 4}
 RUNS = {
     "pairs": ("pairs", {}),
     "decoder": ("decoder", {"mesh": {"data": 2, "fsdp": 2}}),
@@ -483,6 +502,10 @@ RUNS = {
         {"mesh": TWO_REPLICAS | {"fsdp": 2}, "algorithm": DiLoCo(replicas=2), "batch": 32},
     ),
     "stages": ("decoder", {"mesh": {"stage": 2, "data": 1}, "optimizer.microbatches": 2}),
+    "interleaved": (
+        "decoder",
+        {"mesh": {"stage": 2, "data": 1}, "optimizer.microbatches": 2, **INTERLEAVED},
+    ),
     "fedavg": ("classifier", {"algorithm": replace(METHODS["fedavg"](), partition=IID(4))}),
 }
 
@@ -496,7 +519,7 @@ def test_a_run_skips_padding(monkeypatch, capsys, tmp_path, name):
         return run.metrics["loss"], run.metrics["gradient_norm"]
 
     printed = with_and_without_skipping(monkeypatch, capsys, train)
-    assert "a step skips about" in printed and "after all" not in printed
+    assert "a step skips about" in printed and "computes its padding" not in printed
 
 
 @pytest.mark.exhaustive
@@ -506,9 +529,16 @@ def test_a_run_skips_padding_through_named_operations(monkeypatch, capsys, tmp_p
     test_a_run_skips_padding(monkeypatch, capsys, tmp_path, "decoder")
 
 
-def test_the_proof_follows_our_decoder_on_a_mesh(monkeypatch):
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"mesh": {"data": 2, "fsdp": 2}, "model.dtype": "bfloat16", "model.remat": "full"},
+        RUNS["interleaved"][1],
+    ],
+    ids=["fsdp", "interleaved"],
+)
+def test_the_proof_follows_our_decoder_on_a_mesh(monkeypatch, settings):
     monkeypatch.setattr(elementwise, "LONGEST_WHOLE", 0)  # which gives it named operations
-    settings = {"mesh": {"data": 2, "fsdp": 2}, "model.dtype": "bfloat16", "model.remat": "full"}
     run = research.prepare(padded_run("decoder", **settings))
     assert run.training.saving.share > 0
 

@@ -23,8 +23,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system import jax_internals
-from research.parallel.compiling.deadlocks import REPEATED_BATCHES, REPETITION, may_hang
-from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.compiling.deadlocks import REPEATED_BATCHES, has_lists, may_hang
 from research.parallel.jaxprs.surroundings import OUTERMOST, Capacities, Outermost, Padding
 from research.parallel.jaxprs.tracing import NEW_PRIMITIVES, known_primitives
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
@@ -63,10 +62,16 @@ class Compilation:
 
 
 class _Accepted(NamedTuple):
-    """A program that a check has compiled, and that the pipeline has accepted."""
+    """A program that a check has compiled, and that can run."""
 
     compiled: Compiled
     compiling_seconds: float
+
+    @classmethod
+    def of(cls, traced: Traced) -> "_Accepted":
+        lowered = traced.lower()
+        start = time.perf_counter()
+        return cls(compile_with(lowered, None), time.perf_counter() - start)
 
 
 class Returned(NamedTuple):
@@ -186,20 +191,19 @@ class CheckedProgram:
             outermost = outermost._replace(is_deterministic=target.is_deterministic)
             self._accepted = None
             if self._owner.pipeline is not None or _has_sharded_lists(outermost):
-                signature = self.signature(arguments, named)
-                if signature not in self._checked:
-                    self._checked[signature] = self._check(outermost, arguments, named)
-                outermost = self._checked[signature]
+                key = self.signature(arguments, named), outermost.padding
+                if key not in self._checked:
+                    check = self._check_stages if self._owner.pipeline else self._check_lists
+                    self._checked[key] = check(outermost, arguments, named)
+                outermost = self._checked[key]
             with OUTERMOST(outermost):
                 yield
 
-    def _check(
+    def _check_stages(
         self, outermost: Outermost, arguments: tuple[Tree, ...], named: dict[str, Tree]
     ) -> Outermost:
         """Returns `outermost` with the pipeline, if that may skip passes in this program."""
         pipeline = self._owner.pipeline
-        if pipeline is None:
-            return self._check_lists(outermost, arguments, named)
         if not pipeline.schedule.skips_idle:
             return outermost
         skipping = outermost._replace(pipeline=pipeline)
@@ -207,12 +211,10 @@ class CheckedProgram:
             traced = self._with_xla_options().trace(*arguments, **named)
             if not pipeline.needs_check(traced.jaxpr):
                 return skipping
-            lowered = traced.lower()
-            start = time.perf_counter()
-            compiled = compile_with(lowered, None)
-        if not pipeline.accepts(compiled.as_text()):
+            candidate = _Accepted.of(traced)
+        if not pipeline.accepts(candidate.compiled.as_text()):
             return outermost
-        self._accepted = _Accepted(compiled, time.perf_counter() - start)
+        self._accepted = candidate
         return skipping
 
     def _check_lists(
@@ -221,19 +223,16 @@ class CheckedProgram:
         """Returns `outermost` without its lists of tokens, if a replica cannot repeat a batch."""
         with OUTERMOST(outermost):
             traced = self._with_xla_options().trace(*arguments, **named)
-            scopes = map(jax_internals.scopes_of, equations_of(traced.jaxpr))
-            if not any(REPETITION in names for names in scopes):
+            if not has_lists(traced.jaxpr):
                 return outermost
-            lowered = traced.lower()
-            start = time.perf_counter()
-            compiled = compile_with(lowered, None)
-        if may_hang(compiled.as_text() or "", REPEATED_BATCHES):
+            candidate = _Accepted.of(traced)
+        if may_hang(candidate.compiled.as_text() or "", REPEATED_BATCHES):
             warn_of_cost(
-                "the step computes its padding after all: on this mesh, it has a collective that "
+                "the step computes its padding: on this mesh, it has a collective that "
                 "waits for all replicas, so one of them could not repeat a batch alone"
             )
             return outermost._replace(padding=Padding.COMPUTED)
-        self._accepted = _Accepted(compiled, time.perf_counter() - start)
+        self._accepted = candidate
         return outermost
 
     def signature(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Hashable:

@@ -2,7 +2,11 @@
 
 import re
 
+from jax.extend.core import Jaxpr
+
+from research.hosts.system.jax_internals import scopes_of
 from research.parallel.compiling.collectives import KINDS
+from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.spmd.mesh import has_global_barriers
 
 REPETITION = "repetition"
@@ -14,8 +18,14 @@ REPEATED_BATCHES = rf'conditional\((.*)/{REPETITION}/runs_\w+/cond"'
 """Finds the branches between which each replica chooses by its own batch."""
 
 
-def may_hang(program: str, optional: str) -> bool:
-    """Returns whether a collective waits for all devices in the `optional` parts of a `program`.
+def has_lists(program: Jaxpr) -> bool:
+    """Returns whether a traced `program` has lists of tokens, and so may repeat a batch."""
+    return any(REPETITION in scopes_of(each).split("/") for each in equations_of(program))
+
+
+def may_hang(program: str, pattern: str) -> bool:
+    """Returns whether a collective waits for all devices in the parts of a compiled `program` that
+    one of the regular expressions above finds.
 
     A collective-permute always does. Ring attention uses it, and XLA may insert it to reshard an
     array. The other collectives wait only for their own group, unless it `has_global_barriers`.
@@ -27,7 +37,7 @@ def may_hang(program: str, optional: str) -> bool:
     def called_by(text: str) -> set[str]:
         return computations.keys() & re.findall(r"%([\w.-]+)", text)
 
-    reached = [*called_by(" ".join(re.findall(optional, program)))]
+    reached = [*called_by(" ".join(re.findall(pattern, program)))]
     if not reached:  # the parts cannot be found, so nothing shows that they are safe
         return True
     for name in reached:  # the list grows by the computations that these call

@@ -157,7 +157,7 @@ class Engine:
         """Marks what the lists need, and returns values of the right types."""
         weights = call.stored
         if self.layers is not None:
-            weights = Weights(*map(self.layers.stack.listed, weights))
+            weights = Weights(*map(self.layout.layers.listed, weights))
         function = self._reading(call, partial(_as_written, call.loss))
         mark_demand(*self._for_proofs(function, weights, _numbered(call)), self.way.microbatches)
         _, result = function(weights, _numbered(call))

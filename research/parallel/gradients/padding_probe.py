@@ -123,7 +123,7 @@ class Probe:
         tokens = rounded(demand.distinct if shares_prefixes else demand.tokens)
         has_windows = platform() == "cpu" and tokens <= FULLEST_FOR_WINDOWS
         capacity = Capacity(tokens, rounded(demand.targets), shares_prefixes, has_windows)
-        # Stages share an LM head in rows, but the last one gets its whole list.
+        # Without lists, all stages share the LM head. With lists, it holds them all up.
         stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) if name == OF_LOSS else 1
         of_head = stages * demand.head * capacity.targets
         saved = float(1 - (1 - demand.head) * capacity.tokens - of_head)

@@ -128,7 +128,9 @@ class Data:
         array = self._without_repeats(variable, DEEPEST_DATA)
         varying = tuple(place for place in places if array.shape[place.axis] > 1)
         sizes, names = by_token(array.shape, varying)
-        return array.reshape(sizes), names
+        # XLA's search for fusions on a GPU hardly ends if it may join a proof with a normalization
+        # of the data, such as that of GRPO's rewards.
+        return jax.lax.optimization_barrier(array.reshape(sizes)), names
 
     def _without_repeats(self, atom: Atom, depth: int) -> jax.Array:
         source = self._flow.sources.get(atom) if isinstance(atom, Var) and depth else None

@@ -100,7 +100,7 @@ class ListedProgram:
         flow = flow_of(program, [facts.get(variable, KNOWN) for variable in program.invars])
         wants_windows = capacity.has_windows if capacity else platform() == "cpu"
         windows: Sequence[Quarters] = ()
-        if wants_windows and tokens.length >= SHORTEST_FOR_WINDOWS:
+        if wants_windows and tokens.length >= SHORTEST_FOR_WINDOWS and _may_branch():
             windows = AFTER_PREFIXES if capacity and capacity.shares_prefixes else SQUARES
         choice = Choice(flow, num_parts("batch") * microbatches, rows == 1, windows)
         return cls(flow, choice, [*batch], microbatches) if choice.work else None
@@ -187,6 +187,14 @@ class ListedProgram:
         # The largest of n normal numbers is about sqrt(2 ln n). Here, n has the lists of 20 steps.
         margin = math.sqrt(2 * math.log(20 * groups) / rows) * by_row.std()
         return jnp.stack([fullest, jnp.maximum(fullest, by_row.mean() + margin)])
+
+
+def _may_branch() -> bool:
+    """Returns whether a window is safe. Each stage and replica chooses its own, so a collective
+    of its devices in that branch could wait for ever."""
+    mesh = jax.sharding.get_abstract_mesh()
+    groups = mesh.shape.get("stage", 1) * mesh.shape.get("replica", 1)
+    return groups in (1, mesh.size)
 
 
 def _own_rows(live: ByList) -> ByList:

@@ -93,7 +93,8 @@ def unless_void(results: Tree, is_void: jax.Array, as_written: Callable[[], Tree
     the results have a NaN that plain JAX lacks. So a NaN makes them void too.
     """
     is_void = in_any_model(is_void | has_nan(results))
-    with jax.named_scope(f"{REPETITION}/runs_1_0_of_1"):  # estimates leave out the second branch
+    # Estimates read from this scope that the first branch always runs: see `Instruction.shares`.
+    with jax.named_scope(f"{REPETITION}/runs_1_0_of_1"):
         return jax.lax.cond(is_void, as_written, lambda: results)
 
 

@@ -140,8 +140,9 @@ def in_windows(
 
     def in_window(sizes: np.ndarray, firsts: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
         queries, keys = map(_Window, jnp.minimum(firsts, length - sizes), sizes.tolist())
-        if not of_queries:
-            queries = keys
+        # Even an unused query must have its own key, or its softmax could be NaN.
+        start = jnp.clip(queries.start, keys.start, keys.start + keys.size - queries.size)
+        queries = queries._replace(start=start)
 
         def window_of(link: Link) -> _Window:
             if link.is_example:
@@ -190,8 +191,13 @@ def _axis_of_examples(names: Sequence[object]) -> int | None:
 
 
 def _links_of_queries(nodes: Sequence[Node], outputs: Sequence[_Cut]) -> set[int]:
-    """Returns the `id`s of the links whose tokens become those of the `outputs`. There are none if
-    a value also has the keys along the same axis."""
+    """Returns the `id`s of the links whose tokens become those of the `outputs`. In
+
+        s = q @ k.T;  y = softmax(s) @ v
+
+    these are the rows of s and y. The result is empty if one axis of a value has both roles, as in
+    `(s + s.T) @ v`. All tokens then share the window of the keys.
+    """
     computed = {_key(cut) for node in nodes for cut in _results(node)}
     has_queries = {(_key(cut), place): True for cut in outputs for place in cut.places}
     links = set[int]()

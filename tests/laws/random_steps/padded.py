@@ -73,6 +73,7 @@ HIDING_ATTENTIONS = {
     "pairs": _selected(_pairs, LEAST),
     "segments": _selected(lambda m: _keys(m) == m[:, None, :, None], -jnp.inf),
     "linear": _linear,
+    "sliding": _selected(lambda m: _causal(m) & ~jnp.tri(m.shape[1], k=-4, dtype=bool), -jnp.inf),
 }
 READING_ATTENTIONS = {
     "unmasked": lambda q, k, v, m: _softmax_attention(_scores(q, k), v),

@@ -36,6 +36,7 @@ from research.parallel.compiling.checked_programs import (
     is_inner,
     is_traced,
 )
+from research.parallel.compiling.deadlocks import has_lists
 from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
 from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
 from research.parallel.compiling.phases import phase, report_start
@@ -336,9 +337,9 @@ class MeshStep:
         if padding is not Padding.COMPUTED:
             # Lists may exceed the memory. The usual program raises any error that is the user's.
             with suppress(UserError):
-                _on_mesh(plan.mesh, self._program_of(plan, padding).trace, call)
+                traced = _on_mesh(plan.mesh, self._program_of(plan, padding).trace, call)
                 program = self._program_of(plan, padding)
-                if share:
+                if share and has_lists(traced.jaxpr):
                     inform(f"the step skips padding and repeated tokens: {share:.0%} at first")
         return prepared._replace(program=program, padding=padding, probe=probe)
 
