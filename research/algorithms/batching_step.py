@@ -34,6 +34,13 @@ def _shapes_of_batch(local: LocalStep) -> list[Tree]:
     return [local.user_tree(position, local.state_shapes) for position in batch_arguments(local)]
 
 
+def _unlike(batch: list[Tree]) -> UserError:
+    return UserError(
+        f"the examples are not like the batch of `init`, {jax.tree.map(jnp.shape, batch)}: give "
+        "arrays of these shapes, with one number of examples above 0 for all of them"
+    )
+
+
 def _name_in_waiver(origin: str) -> str:
     """Returns `table` for "the array `table` in the step". Any other origin is its own name."""
     variable = re.match(r"the array `([^`]+)`", origin)
@@ -70,26 +77,24 @@ class BatchingStep(AlgorithmStep):
         of a client may be none, and their other dimensions may differ too."""
         local = self._first
         like = self._batch_of(self._first)
-        error = UserError(
-            f"the examples are not like the batch of `init`, {jax.tree.map(jnp.shape, like)}: give "
-            "arrays of these shapes, with one number of examples above 0 for all of them"
-        )
         arrays = jax.tree.leaves(data)
         is_alike = jax.tree.structure([*data]) == jax.tree.structure(like)  # type: ignore[operator]
         if not is_alike or len(arrays) != len(local.batch_axes):
-            raise error
+            raise _unlike(like)
         examples = {}
         for array, (number, axis) in zip(arrays, sorted(local.batch_axes.items()), strict=True):
             expected = local.input_shapes[number]
             if np.ndim(array) != expected.ndim:
-                raise error
-            rows = np.moveaxis(np.asarray(array), axis, 0)
+                raise _unlike(like)
+            rows = np.asarray(array)
+            if axis:  # `moveaxis` is slow enough to show in a round of small clients
+                rows = np.moveaxis(rows, axis, 0)
             usual = expected.shape[:axis] + expected.shape[axis + 1 :]
             if rows.shape[1:] != usual and not is_client:
-                raise error
+                raise _unlike(like)
             examples[str(number)] = rows
         if len({*map(len, examples.values())}) > 1 or not (len(rows) or is_client):
-            raise error
+            raise _unlike(like)
         return examples
 
     def _privacy_violations(

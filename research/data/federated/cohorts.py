@@ -445,22 +445,23 @@ def given_round(
     """
     assert work.batch_size and work.max_steps
     row_size = work.max_steps * work.batch_size
-    numbers = np.zeros((len(sizes), row_size), np.int32)
-    for row, size in enumerate(sizes):
-        epoch = np.arange(1, 1 + size + -size % work.batch_size)
-        order = np.tile(np.where(epoch <= size, epoch, 0), work.epochs)[:row_size]
-        numbers[row, : len(order)] = order
+    epoch_sizes = sizes + -sizes % work.batch_size  # with the padding of the last batch
+    lengths = np.minimum(epoch_sizes * work.epochs, row_size)
+    places = np.arange(lengths.max())
+    numbers = 1 + places % np.maximum(epoch_sizes, 1)[:, None]  # [rows, places]
+    numbers[(places >= lengths[:, None]) | (numbers > sizes[:, None])] = 0
     owned = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
     indexes, starts = room.divide([own[:row_size] for own in owned])
-    order = to_positions(numbers, starts).reshape(-1, work.max_steps, work.batch_size)
+    order = np.zeros((len(sizes), row_size), np.int32)
+    order[:, : len(places)] = to_positions(numbers, starts)
     info = {
-        "order": order,
+        "order": order.reshape(-1, work.max_steps, work.batch_size),
         "client": np.resize(np.array(clients, np.int32), len(sizes)),
-        "steps": order.any(axis=2).sum(axis=1, dtype=np.int32),
+        "steps": (lengths // work.batch_size).astype(np.int32),
         "examples": np.maximum(sizes, 1).astype(np.float32),
         "present": sizes > 0,
     }
-    return info, map_arrays(lambda array: array[indexes], examples)
+    return info, map_arrays(lambda array: array.take(indexes, axis=0), examples)
 
 
 def check_cohort(clients_per_round: int, population: int) -> None:
