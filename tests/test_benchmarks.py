@@ -252,6 +252,8 @@ FIGURES = {
     "pretrained": [
         "| {load/reigen:.1f} s | {step/reigen:.1f} s | {memory/reigen:.1f} GB |",
         "| {load/peft:.1f} s | {step/peft:.1f} s | {memory/peft:.1f} GB |",
+        "| {token/reigen:ms} ms | {answers/reigen:.1f} s |",
+        "| {token/peft:ms} ms | {answers/peft:.1f} s |",
     ],
 }
 """For each result file, texts of docs/benchmarks*.md with the paths of their numbers."""
