@@ -22,7 +22,6 @@ import numpy as np
 import optax
 from jax.extend.core import Jaxpr, Literal, Var
 
-from research.base import Tree
 from research.base.user_code.closures import Array, values_in_reach
 from research.data.arrays import InMemory
 from research.errors import UserError
@@ -98,18 +97,6 @@ def origins_in_reach(code: object, place: str) -> list[Origin]:
     return [
         _unknown(f"{labels.of(name, x)} in {place}") for name, x in variables if not _is_plain(x)
     ]
-
-
-def refuse_data_in_reach(code: object, data: Tree) -> None:
-    """Raises UserError if some `code` holds an array of the private `data`, or a copy of one."""
-    private = [leaf for leaf in jax.tree.leaves(data) if isinstance(leaf, Array) and leaf.ndim]
-    for name, array in _arrays_in_reach(code):
-        if any(_has_values_of(each, array) for each in private) and not _is_plain(array):
-            raise UserError(
-                f"{_Labels().of(name, array)} holds the training data, which `public_weights` "
-                "cannot declare public: keep it out of `create`, the step and the objects that "
-                "they use, or read only its `shape`"
-            )
 
 
 def _arrays_in_reach(code: object) -> Iterator[tuple[str, Array]]:

@@ -92,12 +92,6 @@ def test_whatever_epsilon_would_not_cover_is_refused(arguments, message):
         step.batches(state, CLIENTS, steps=1)
 
 
-def test_no_waiver_covers_the_examples_of_a_client():
-    step, state = started(create=lambda: jnp.full(12, CLIENTS[2].mean()))
-    with pytest.raises(UserError, match="`CLIENTS` holds the training data"):
-        step.batches(state, CLIENTS, steps=1, public_weights=True)
-
-
 @pytest.mark.exhaustive
 def test_a_resumed_loop_keeps_its_budget(tmp_path):
     def train(last):

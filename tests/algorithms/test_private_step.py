@@ -341,15 +341,6 @@ def test_a_waiver_covers_only_the_arrays_that_it_names():
     assert "epsilon_holds" not in step.metrics(state)
 
 
-@pytest.mark.parametrize("waiver", [True, ["DATA"]])
-def test_no_waiver_covers_the_training_data(waiver):
-    private = DPSGD(noise_multiplier=2.0)
-    step = research.jit(lambda w, x: descend(w, x - DATA.mean()), algorithm=private, mesh={})
-    state = step.init(random_weights, DATA[:8])
-    with pytest.raises(UserError, match="`DATA` holds the training data"):
-        step.batches(state, DATA.copy(), steps=1, public_weights=waiver)
-
-
 def test_only_drawn_batches_train_and_only_within_the_budget():
     step, state = started(DPSGD(epsilon=2.0, noise_multiplier=2.0), 8, {"data": 1})
     with pytest.raises(UserError, match="only for batches that the step has drawn"):

@@ -28,7 +28,6 @@ from research.errors import BudgetReached, RunError, UserError
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
 from research.privacy import Account, Budget, Event, SimulationSeed, StepKeys
-from research.privacy.brought_arrays import refuse_data_in_reach
 from research.privacy.keys import NOISE
 from research.privacy.release import Release
 from research.run_folder.own_loop import OwnLoop
@@ -171,9 +170,6 @@ class PrivateRounds(FederatedStep):
             BudgetReached: from the iterator, before the round that would exceed the budget.
         """
         own = self._whole(state).algorithm
-        if public_weights:
-            (create, *_), _ = self._init_call
-            refuse_data_in_reach([create, self._step._function], clients)
         violations = self._privacy_violations(self._privacy.seed, public_weights, accept)
         everyone = self._clients_in(clients or [None], "give `batches` all clients")
         expected = self._algorithm.clients_per_round

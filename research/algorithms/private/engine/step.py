@@ -72,7 +72,6 @@ from research.privacy import (
     StepKeys,
     accounting,
 )
-from research.privacy.brought_arrays import refuse_data_in_reach
 from research.privacy.secret_file import load_secret, write_secret
 from research.recipe import Batch, Sums
 from research.run_folder.own_loop import OwnLoop
@@ -190,9 +189,6 @@ class PrivateStep(BatchingStep):
         """
         algorithm = self._algorithm
         own: PrivateState = self._whole(state).algorithm
-        if public_weights:
-            (create, *_), _ = self._init_call
-            refuse_data_in_reach([create, self._step._function], data)
         self._violations = self._privacy_violations(algorithm.seed, public_weights, accept)
         if algorithm.uses_cycle:
             data = self._with_fixed_positions(own, data)
