@@ -431,6 +431,13 @@ def test_each_form_of_a_source_gives_the_samples_of_its_arrays():
 
 
 @pytest.mark.exhaustive
+def test_an_empty_source_is_refused(train_on_pairs):
+    source = Pairs()
+    source.rows.clear()
+    with pytest.raises(UserError, match="no examples"):
+        train_on_pairs(source)
+
+
 def test_a_source_is_read_only_where_it_is_sampled(train_on_pairs):
     def noisy(example, generator):
         x, y = example

@@ -7,10 +7,14 @@ import pytest
 
 import research
 from research.algorithms import DPSGD
+from research.algorithms.private.engine.clipping import gradient_of_objective, per_example
 from research.errors import RunError
+from research.losses import Totals
+from research.models.model import Extras
 from research.privacy import Groups, ghost_clipping
 from research.privacy.factoring import with_factors
 from research.privacy.ghost_clipping import Factored, squared_norms, weighted_sum
+from research.recipe import Sums
 
 RANDOM = np.random.default_rng(0)
 TOKENS = RANDOM.integers(-2, 9, (3, 5))  # a table of 7 rows lacks some of these
@@ -142,6 +146,25 @@ def test_the_bound_holds_for_wide_inputs_whose_sums_round_one_way(width, positio
     delta = np.ones((40, 1, 4)) * (-1) ** np.arange(positions)[:, None]
     norms = clipped_norms(np.float32((levels + gaps) * np.ones(width)), np.float32(delta))
     assert norms.max() <= 1 + width * 2**-26  # the same error as in the norm of a stored gradient
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("norm_method", ["ghost", "per_example"])
+def test_a_norm_and_a_sum_read_the_same_rounded_gradient(norm_method, dtype):
+    """XLA may skip the rounding of a result in bfloat16 for only one of its readers."""
+    weight = jnp.asarray(RANDOM.normal(size=(4, 3)), dtype)
+
+    def objective(weight, buffers, batch):
+        x = jax.nn.gelu(jnp.bfloat16(batch["inputs"]) * 1.3)
+        loss = jnp.float32(jnp.tanh(x @ jnp.bfloat16(weight) * 0.7)).sum()
+        return loss, (Sums(Totals(loss, {}, jnp.ones(())), Extras({}, {})), buffers)
+
+    gradient = gradient_of_objective(objective, fixed=False)
+    clip = jax.jit(per_example(gradient, Groups(0, 1), norm_method=norm_method))
+    for x in np.float32(RANDOM.normal(size=(50, 2, 4))):
+        rows = {"inputs": x, "weights": np.float32([1, 0])}
+        total = clip((weight, ()), rows, np.float32([1e-3])).gradients
+        assert np.linalg.norm(total) <= 1e-3 * (1 + 3e-5)  # two summands have 16 bits
 
 
 def test_a_confident_position_leaves_the_bound_intact():

@@ -194,6 +194,15 @@ def gradient_of_objective(objective: Objective, fixed: Tree) -> GradientOfRow:
     return lambda model, batch: jax.grad(mean_loss, has_aux=True)(*model, batch)
 
 
+def _rounded(array: jax.Array) -> jax.Array:
+    """Returns an array that really has only the bits of its dtype. XLA may otherwise give more of
+    them to the norm than to the sum, which then exceeds its bound."""
+    if array.dtype not in (jnp.bfloat16, jnp.float16):
+        return array
+    bits = jnp.finfo(array.dtype)
+    return jax.lax.reduce_precision(array, bits.nexp, bits.nmant)
+
+
 def _safe_factors(norms: Norms, bounds: jax.Array) -> ClipFactors:
     """Returns the factors for the largest possible `norms`. An example that they may shorten much
     too far counts as dropped, so that a training with many such examples ends."""
@@ -220,6 +229,7 @@ def per_example(
                 gradients, metrics = alone()
             else:
                 gradients, metrics = with_factors(alone, always=norm_method == "ghost")
+            gradients = jax.tree.map(_rounded, gradients)
             return gradients, squared_norms(gradients, groups), metrics
 
         gradients, norms, metrics = without_manual_axes(partial(side_by_side(of_row), rows))

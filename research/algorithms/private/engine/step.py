@@ -253,6 +253,8 @@ class PrivateStep(BatchingStep):
             return self._examples(jax.tree.unflatten(jax.tree.structure(first), arrays))
 
         if self._is_source(data):
+            if not len(data[0]):
+                raise UserError("the source has no examples: give `batches` one that has some")
             return IndexedExamples(data[0], transform, stacked)
         arrays = self._examples(data)
         if transform is None:
