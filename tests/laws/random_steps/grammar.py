@@ -448,10 +448,13 @@ def with_masks(choose, case):
     idioms = [choose.choice([*(reading if n == reader else hiding)[n]]) for n in range(3)]
     idioms += choose.choice(padded.LOOPS), choose.choice(["mask", "tokens", "ends"])
     idioms += [word for word in ("prefixes", "windows") if choose.random() < 0.6]
+    layouts = ["plain", "plain", "data"]
+    if "scan" not in idioms:  # that loss stacks its layers itself, which no stage can do
+        layouts += "remat", "1f1b", "zb-h1"
     return case._replace(
         model="padded",
         idioms=tuple(idioms),
-        layout=layout_of([choose.choice([*["plain"] * 4, "data", "remat", "1f1b", "zb-h1"])]),
+        layout=layout_of([choose.choice(layouts)]),
         optimizer=choose.choice(["sgd", "plain sgd"]),  # others would hide a gradient's scale
         fires="padding" if reader is None else None,
     )
