@@ -37,7 +37,7 @@ def _shapes_of_batch(local: LocalStep) -> list[Tree]:
 def _unlike(batch: list[Tree]) -> UserError:
     return UserError(
         f"the examples are not like the batch of `init`, {jax.tree.map(jnp.shape, batch)}: give "
-        "arrays of these shapes, with one number of examples for all. Only a client's may be 0"
+        "arrays of these shapes, with one number of examples, which only for a client may be 0"
     )
 
 

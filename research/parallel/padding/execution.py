@@ -207,9 +207,15 @@ class _Values:
         is_key = slots < entries.shape[1]
         # A token of a shared prefix is a key in all its rows, but a query only in its leader.
         is_query = jnp.take_along_axis(entries, slots, 1, mode="clip") == jnp.arange(slots.shape[1])
-        marks = jnp.stack([is_query & is_key, is_key]).reshape(2, len(slots), -1, tokens.length)
-        read = partial(self.read, listing=None)
-        results = in_windows(self._flow, attention, read, *marks)
+        is_query &= is_key
+        by_row = len(slots), -1, tokens.length
+        results = in_windows(
+            self._flow,
+            attention,
+            read=partial(self.read, listing=None),
+            is_query=is_query.reshape(by_row),
+            is_key=is_key.reshape(by_row),
+        )
         for output, listing, rows in zip(attention.outputs, listings, results, strict=True):
             self._forms[output, listing] = self._converted(rows, shape(output), None, listing)
 

@@ -139,10 +139,12 @@ def in_windows(
             by_turn[number] = jnp.moveaxis(array, axis + 1, 0)
 
     def in_window(sizes: np.ndarray, firsts: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
-        queries, keys = map(_Window, jnp.minimum(firsts, length - sizes), sizes.tolist())
+        num_queries, num_keys = sizes.tolist()
+        first_query, first_key = firsts
+        keys = _Window(jnp.minimum(first_key, length - num_keys), num_keys)
         # Even an unused query must have its own key, or its softmax could be NaN.
-        start = jnp.clip(queries.start, keys.start, keys.start + keys.size - queries.size)
-        queries = queries._replace(start=start)
+        latest_start = keys.start + num_keys - num_queries
+        queries = _Window(jnp.clip(first_query, keys.start, latest_start), num_queries)
 
         def window_of(link: Link) -> _Window:
             if link.is_example:

@@ -126,7 +126,8 @@ class FederatedStep(BatchingStep):
         """The numbers of examples that clients have had so far."""
         self._shapes_of = cache(ShapesOfStep)
         self._ways: dict[tuple[LocalStep, bool, bool], Ways] = {}
-        """Those of each step so far, by whether it pads examples, and masks whole batches."""
+        """The ways that each local step has needed so far. The two flags say whether the round has
+        padded its examples, and whether it has masked whole batches."""
         self._last_round: _Answers | None = None
 
     def _new_engine(self, local: LocalStep) -> RoundOfStep:
