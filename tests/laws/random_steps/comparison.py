@@ -129,15 +129,27 @@ def calls_of(step, state, inputs):
 
 
 def states_of(step, state, inputs):
-    """Returns the state and the metrics after each call. A state with a NaN is not used again."""
+    """Returns the state after each call and the metrics. A state with a NaN is not used again."""
     states, metrics = [], []
     for batch in inputs:
         new, results = step(state, batch)
         states.append(jax.device_get(new))
         metrics.append(results)
-        if all(np.isfinite(array).all() for array in jax.tree.leaves(states[-1]["weights"])):
+        if has_finite_weights(states[-1]):
             state = new
     return states, metrics
+
+
+def has_finite_weights(state):
+    return all(np.isfinite(array).all() for array in jax.tree.leaves(state["weights"]))
+
+
+def starts_of(first, states):
+    """Returns the state from which each call of `states_of` has begun."""
+    starts = [first]
+    for state in states[:-1]:
+        starts.append(state if has_finite_weights(state) else starts[-1])
+    return starts
 
 
 def our_step(problem, **options):
@@ -152,9 +164,12 @@ def without_method(problem):
     inputs = [*map(form, batches)] if form else batches
 
     def reference(problem):
+        # Both sides begin each call with the same state. Two trajectories would drift apart, since
+        # a few steps can multiply a difference in the last bit by 1,000.
         replaced = eqx.filter_jit if form is ARGUMENTS["equinox"] else jax.jit
         plain = replaced(problem.step(by_hand.plain_gradients(problem)))
-        return states_of(plain, problem.create(), inputs)
+        calls = [plain(start, batch) for start, batch in zip(starts, inputs, strict=True)]
+        return [state for state, _ in calls], [metrics for _, metrics in calls]
 
     state = problem.create()
     if case.jit == "research":
@@ -174,8 +189,9 @@ def without_method(problem):
     def program():
         return step.trace(state, inputs[0]).jaxpr.jaxpr
 
-    first = [problem.create()] * len(inputs)
-    return Sides(states_of(step, state, inputs), reference, first, program)
+    states, metrics = states_of(step, state, inputs)
+    starts = starts_of(problem.create(), states)
+    return Sides((states, metrics), reference, starts, program)
 
 
 @dataclass(frozen=True)
