@@ -53,7 +53,7 @@ def with_factors(gradient: Callable[[], tuple[Tree, Tree]], always: bool) -> tup
 
     def factored() -> tuple[Tree, Tree]:
         values = _Interpreter(always).run(program, [], wanted=program.outvars[:count])
-        gradients = [x.factors.conditioned() if x.factors else x.array for x in values[:count]]
+        gradients = [x.factors or x.array for x in values[:count]]
         results = [*gradients, *(value.array for value in values[count:])]
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 

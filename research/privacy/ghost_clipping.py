@@ -13,8 +13,7 @@ tied table has both. `factoring.py` finds these factors in a traced gradient.
 """
 
 import math
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import jax
@@ -33,9 +32,6 @@ ROUNDING = 2.0**-24
 """Relative error of one operation in float32."""
 TINY = 2.0**-126
 """The smallest product that float32 does not round to 0."""
-FEW_POSITIONS = 8
-"""Number of positions up to which the factors are made orthogonal. Pairs of similar inputs and
-finite differences have so few, and their terms nearly cancel each other."""
 
 
 class Norms(NamedTuple):
@@ -86,25 +82,6 @@ class Product:
         by_group = _exact_einsum("t...i,t...o->...io", *self.matrices())
         return by_group.reshape([self.shape[axis] for axis in order]).transpose(np.argsort(order))
 
-    def orthogonal(self) -> "Product":
-        """Returns the same gradient with orthogonal left factors, by Gram and Schmidt's method. Its
-        positions then cannot cancel each other."""
-        _, own_axes, _ = self.axes()
-        inner = partial(jnp.sum, axis=[axis + 1 for axis in own_axes], keepdims=True)
-        positions = jnp.arange(len(self.left)).reshape(-1, *[1] * len(self.shape))
-
-        def without_direction(position: jax.Array, product: Product) -> Product:
-            direction = product.left[position][None]
-            length = inner(direction**2)
-            # The others must not move into a direction whose squares underflow.
-            moves = (positions > position) & (length > TINY**0.5)
-            shares = jnp.where(moves, inner(product.left * direction) / length, 0)
-            right = product.right.at[position].add(jnp.sum(shares * product.right, axis=0))
-            return Product(product.left - shares * direction, right)
-
-        wide = jax.tree.map(lambda factor: factor.astype(jnp.float32), self)
-        return jax.lax.fori_loop(0, len(self.left) - 1, without_direction, wide)
-
     def is_cheaper(self) -> bool:
         """Returns whether the two Gram matrices take less time than the stored gradient."""
         _, of_left, of_right = self.axes()
@@ -145,11 +122,10 @@ class Factored:
     product: Product | None = None
     lookup: Lookup | None = None
 
-    def conditioned(self) -> "Factored":
-        """Returns the same gradient, in a form whose norm has less error if that costs little."""
-        if self.product is None or not 1 < len(self.product.left) <= FEW_POSITIONS:
-            return self
-        return replace(self, product=self.product.orthogonal())
+    def dense(self) -> jax.Array:
+        """Returns the gradient itself, in float32."""
+        terms = [each.dense() for each in (self.product, self.lookup) if each is not None]
+        return sum(terms[1:], terms[0])
 
     def squared_norm(self) -> Norms:
         """Returns the bounds of the squared norm. They are close unless the positions nearly cancel
@@ -219,6 +195,11 @@ def weighted_sum(gradients: Gradient, factors: jax.Array) -> jax.Array:
     if isinstance(gradients, Factored):
         return gradients.weighted_sum(factors)
     return scaled_sum(gradients, factors)
+
+
+def dense(gradient: Gradient) -> jax.Array:
+    """Returns one weight's `gradient` for one example as an array of float32."""
+    return gradient.dense() if isinstance(gradient, Factored) else gradient.astype(jnp.float32)
 
 
 def _exact_einsum(formula: str, *operands: jax.Array) -> jax.Array:

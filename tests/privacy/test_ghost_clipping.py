@@ -7,8 +7,8 @@ import pytest
 
 import research
 from research.algorithms import DPSGD
+from research.algorithms.private.engine import mechanism
 from research.algorithms.private.engine.clipping import gradient_of_objective, per_example
-from research.errors import RunError
 from research.losses import Totals
 from research.models.model import Extras
 from research.privacy import Groups, ghost_clipping
@@ -20,6 +20,7 @@ RANDOM = np.random.default_rng(0)
 TOKENS = RANDOM.integers(-2, 9, (3, 5))  # a table of 7 rows lacks some of these
 FEATURES = RANDOM.normal(size=(3, 5, 4)).astype("f4")
 FACTORS = jnp.array([0.5, 0.0, 2.0])
+BOUND = np.float32([2**-12])
 
 
 def convolved(kernel, x, layout=("NHWC", "HWIO", "NHWC"), strides=(1, 1), **options):
@@ -114,17 +115,19 @@ def test_an_example_with_the_factor_0_adds_nothing_even_if_it_is_nan():
 
 
 def clipped_norms(x, delta):
-    """Returns the norm of each example's share of a sum that is clipped to 1."""
+    """Returns the norm of each example's share of a clipped sum, over the clipping norm."""
+    weight = jnp.zeros((x.shape[2], delta.shape[2]), x.dtype)
 
-    def clipped_norm(x, delta):
-        gradient = jax.grad(lambda w: jnp.sum((x @ w) * delta, dtype="float32"))
-        weight = jnp.zeros((x.shape[1], delta.shape[1]), x.dtype)
-        factors, _ = with_factors(lambda: (gradient(weight), ()), always=True)
-        alone = jax.tree.map(lambda factor: factor[None], factors)
-        return weighted_sum(alone, 1 / largest_norm(factors)[None])
+    def gradient(model, row):
+        loss = lambda w: jnp.sum((row["x"][0] @ w) * row["delta"][0], dtype="float32")  # noqa: E731
+        return jax.grad(loss)(weight), Sums(Totals(0.0, {}, 1.0), Extras({}, {}))
 
-    shares = np.array(jax.jit(jax.vmap(clipped_norm))(x, delta), float)
-    return np.linalg.norm(shares, axis=(1, 2))
+    def share(x, delta):
+        rows = {"x": x[None], "delta": delta[None], "weights": jnp.ones(1)}
+        return per_example(gradient, Groups(0, 1), norm_method="ghost")((), rows, BOUND).gradients
+
+    shares = jax.lax.map(lambda pair: share(*pair), (x, delta))
+    return np.linalg.norm(np.array(shares, float), axis=(1, 2)) / BOUND[0]
 
 
 @pytest.mark.parametrize("positions", [2, 16])
@@ -135,7 +138,7 @@ def test_rounding_lets_no_example_exceed_its_bound(dtype, gap, positions):
     delta = RANDOM.normal(size=(200, 1, 16)) * (-1) ** np.arange(positions)[:, None]
     norms = clipped_norms(jnp.asarray(x, dtype), jnp.asarray(delta, dtype))
     assert norms.max() <= 1 + 1e-5  # as for a stored gradient, whose norm is a sum in float32
-    assert (gap < 1 and positions > 2) or norms.min() > 1 - 1e-4
+    assert norms.min() > (0.998 if gap == 2e-2 else 1 - 1e-4)
 
 
 @pytest.mark.parametrize("positions", [2, 16])
@@ -189,23 +192,27 @@ def test_an_empty_weight_has_no_factors():
     assert total.shape == (0, 4) and not norms.any()
 
 
-def test_examples_whose_norms_are_lost_end_the_training_with_a_fix_that_works():
-    def function(w, x):
-        gaps = lambda w: (x[:, 0] @ w - x[:, 1] @ w).sum((1, 2)).mean()  # noqa: E731
-        return w - research.grad(gaps)(w)
+@pytest.mark.parametrize("mesh", [{}, {"data": 2, "fsdp": 2}], ids=["alone", "on a mesh"])
+def test_examples_whose_terms_cancel_are_clipped_as_by_hand(mesh, monkeypatch):
+    def gaps(w, x):
+        return (x[:, 0] @ w - x[:, 1] @ w).sum((1, 2)).mean()
 
-    x = 100 * RANDOM.normal(size=(64, 1, 8, 64)) + 0.05 * RANDOM.normal(size=(64, 2, 8, 64))
+    x = 100 * RANDOM.normal(size=(16, 1, 8, 64)) + 0.05 * RANDOM.normal(size=(16, 2, 8, 64))
+    x[2::3] = RANDOM.normal(size=x[2::3].shape)  # these keep their factors
+    x = np.float32(x)
+    each = np.float64(x[:, 0] - x[:, 1]).sum(1)[:, :, None] * np.ones(64)
+    clipped = each / np.linalg.norm(each, axis=(1, 2), keepdims=True)
 
-    def train(**settings):
-        step = research.jit(function, algorithm=DPSGD(noise_multiplier=9.0, **settings), mesh={})
-        state = step.init(lambda: jnp.zeros((64, 64)), x)
-        for batch in step.batches(state, x, steps=2):
-            state = step(state, batch)
-        return step.metrics(state)["examples_dropped"]
-
-    with pytest.raises(RunError, match="if their terms nearly cancel, use norm_method per_example"):
-        train()
-    assert train(norm_method="per_example") == 0
+    monkeypatch.setattr(mechanism, "gaussian", lambda like, *_: jax.tree.map(jnp.zeros_like, like))
+    algorithm = DPSGD(noise_multiplier=9.0, clip_norm=1.0, norm_method="ghost", microbatch=2)
+    step = research.jit(lambda w, x: w + research.grad(gaps)(w, x), algorithm=algorithm, mesh=mesh)
+    state = step.init(lambda: jnp.zeros((64, 64)), x)
+    for batch in step.batches(state, x, steps=1):
+        state = step(state, batch)
+    assert step.metrics(state)["examples_dropped"] == 0
+    # Float32 has an error of 1e-5 in inputs of 100, whose gaps are 0.05.
+    error = np.linalg.norm(step.unreplicate(state) - clipped.mean(0))
+    assert error < 1e-3 * np.linalg.norm(clipped.mean(0))
 
 
 @pytest.mark.parametrize(("positions", "is_factored"), [(8, True), (512, False)])

@@ -6,7 +6,9 @@ microbatch that has an example, so padding costs no computation.
 
     g_i = ∇ℓ(w; x_i)        for each example alone, and for all of a microbatch at once (`vmap`)
 
-Ghost clipping then stores most g_i only as their factors, which `privacy/factoring.py` finds.
+Ghost clipping then stores most g_i only as their factors, which `privacy/factoring.py` finds. If
+the terms of a g_i nearly cancel each other, rounding hides its norm in these factors. Such a
+*vague* example is left out of their sum, and its gradient is computed and clipped on its own.
 
 Devices hold different examples, so the model and the loss run `without_manual_axes`: none of their
 collectives reaches another device.
@@ -30,18 +32,19 @@ from research.models.model import Extras
 from research.models.wrapping.own_collectives import without_manual_axes
 from research.parallel.gradients.accumulation import scattered_once
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
-from research.parallel.spmd.layout import devices_of_batch, into_microbatches
+from research.parallel.spmd.layout import constrain_only, devices_of_batch, into_microbatches
 from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy import ClipFactors, Groups, clip_factors
 from research.privacy.exact_noise import Grid
 from research.privacy.factoring import with_factors
-from research.privacy.ghost_clipping import Norms, squared_norms, weighted_sum
+from research.privacy.ghost_clipping import Norms, dense, is_factored, squared_norms, weighted_sum
 from research.recipe import Batch, Sums
 from research.recipe.gradient_average import without_gradients
 from research.recipe.stack import zeros_of
 
-LEAST_ACCURACY = 0.95
-"""Share of its right factor that ghost clipping must be sure to give an example."""
+LEAST_ACCURACY = 0.998
+"""Share of its right length that ghost clipping must be sure to give an example. Rounding to
+bfloat16 can change a number by twice as much."""
 
 
 class ClippedSum(NamedTuple):
@@ -203,12 +206,47 @@ def _rounded(array: jax.Array) -> jax.Array:
     return jax.lax.reduce_precision(array, bits.nexp, bits.nmant)
 
 
-def _safe_factors(norms: Norms, bounds: jax.Array) -> ClipFactors:
-    """Returns the factors for the largest possible `norms`. An example that they may shorten much
-    too far counts as dropped, so that a training with many such examples ends."""
-    safe = clip_factors(norms.most, bounds).factors
-    is_vague = safe < LEAST_ACCURACY * clip_factors(norms.least, bounds).factors
-    return clip_factors(jnp.where(is_vague, jnp.inf, norms.most), bounds)
+class _Partial(NamedTuple):
+    """The clipped sum of a microbatch that still lacks its vague examples."""
+
+    summed: Tree
+    clipping: ClipFactors
+    is_missing: jax.Array  # [rows]
+
+
+def _completed(first: _Partial, gradients: Tree, groups: Groups, bounds: jax.Array) -> _Partial:
+    """Adds the missing examples one at a time, and corrects their rows of the clipping. The norm
+    and the sum read the same array, which is computed from the factors in `gradients`."""
+    mesh = jax.sharding.get_abstract_mesh()
+    count = jnp.sum(first.is_missing)
+    if any(mesh.shape[axis] > 1 for axis in mesh.auto_axes):
+        count = jax.lax.pmax(count, mesh.manual_axes)  # a collective may wait for all devices
+        # XLA would otherwise split the factors of all examples like their weight.
+        gradients = jax.tree.map(lambda rows: constrain_only(rows, {0: "batch"}), gradients)
+
+    def add_example(_: jax.Array, before: _Partial) -> _Partial:
+        is_missing = before.is_missing
+        is_chosen = is_missing & (jnp.arange(len(is_missing)) == jnp.argmax(is_missing))
+
+        def where_chosen(new: jax.Array, old: jax.Array | int) -> jax.Array:
+            return jnp.where(is_chosen.reshape(-1, *[1] * (new.ndim - 1)), new, old)
+
+        # For an index, XLA would gather the rows of all devices, even before an empty loop.
+        chosen = jax.tree.map(lambda x: where_chosen(x, 0).sum(0, dtype=x.dtype), gradients)
+        gradient = jax.lax.optimization_barrier(jax.tree.map(dense, chosen, is_leaf=is_factored))
+        own = clip_factors(groups.squared_norms(gradient), bounds)
+
+        def added(group: int, total: jax.Array, array: jax.Array) -> jax.Array:
+            return total + jnp.where(own.finite, own.factors[group] * array, 0)
+
+        return _Partial(
+            jax.tree.map(added, groups.numbers, before.summed, gradient),
+            jax.tree.map(lambda new, old: where_chosen(new[None], old), own, before.clipping),
+            is_missing & ~is_chosen,
+        )
+
+    with jax.named_scope("runs_0_of_1"):  # so estimates leave it out
+        return jax.lax.fori_loop(0, count, add_example, first)
 
 
 def per_example(
@@ -234,9 +272,12 @@ def per_example(
 
         gradients, norms, metrics = without_manual_axes(partial(side_by_side(of_row), rows))
         weights = weights_of_examples(rows)
-        clipping = _safe_factors(norms, bounds)
+        clipping = clip_factors(norms.most, bounds)
+        largest = clip_factors(norms.least, bounds).factors
+        is_vague = (weights > 0) & jnp.any(clipping.factors < LEAST_ACCURACY * largest, axis=1)
+        is_summed = (weights > 0) & ~is_vague
         # Without the barrier, XLA would compute the factors again for each weight.
-        factors = jax.lax.optimization_barrier(clipping.factors * (weights > 0)[:, None])
+        factors = jax.lax.optimization_barrier(clipping.factors * is_summed[:, None])
         bound = jnp.sqrt(jnp.sum(bounds**2))
 
         def sum_of(number: int, of_examples: Tree) -> jax.Array:
@@ -244,7 +285,10 @@ def per_example(
                 return weighted_sum(of_examples, factors[:, number])
             return grid.rounded_sum(of_examples, factors[:, number], bound)
 
-        summed = lists.stacked(jax.tree.map(sum_of, groups.numbers, gradients))
-        return ClippedSum(summed, **statistics(clipping, weights, *metrics))
+        summed = jax.tree.map(sum_of, groups.numbers, gradients)
+        if any(map(is_factored, jax.tree.leaves(gradients, is_leaf=is_factored))):
+            first = _Partial(summed, clipping, is_missing=is_vague)
+            summed, clipping, _ = _completed(first, gradients, groups, bounds)
+        return ClippedSum(lists.stacked(summed), **statistics(clipping, weights, *metrics))
 
     return clip

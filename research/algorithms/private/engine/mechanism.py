@@ -138,10 +138,7 @@ class PrivateEngine[Single: LocalUpdate = RunStep](Engine[Single]):
     def why_failed(self, dropped: float, steps: float) -> str | None:
         """Returns a sentence if so many `steps` have dropped too many of their examples."""
         mechanism = self.mechanism
-        reason = why_failed(
-            dropped, steps, mechanism.expected, mechanism.event.sampling_probability
-        )
-        return reason and f"{reason}; if their terms nearly cancel, use norm_method per_example"
+        return why_failed(dropped, steps, mechanism.expected, mechanism.event.sampling_probability)
 
     def stated_bounds(self) -> np.ndarray:
         """Returns the clipping norm of each group, or with adaptive clipping its first one."""
