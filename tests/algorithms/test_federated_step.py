@@ -66,13 +66,30 @@ def test_fedavg_renews_the_optimizer_and_the_keys_and_averages_all_else():
     assert step.metrics(state)["bytes_sent_total"] == 2 * 4 * 2 * 512 * 4  # down and up
 
 
-def test_a_client_without_examples_takes_no_part():
+def test_absent_clients_and_those_without_examples_take_no_part():
     function, create = plain_step()
-    clients = {0: BATCHES[0, :0], 1: FIRST_BATCH}
-    step, state, result = trained(function, create, FedAvg(clients_per_round=2), [clients])
+    clients = {0: BATCHES[0, :0], 1: FIRST_BATCH, 2: np.array([]), 3: [], 4: ([], np.array([]))}
+    step, state, result = trained(function, create, FedAvg(), [clients])
     (weights, _), value = function(create(), FIRST_BATCH)
     assert_close((step.unreplicate(state)[0], result), (weights, value))
-    assert step.metrics(state)["clients_dropped"] == 0
+
+    state, _ = step(state, {5: FIRST_BATCH, 6: FIRST_BATCH})
+    of_client = 2 * 512 * 4  # down and up
+    expected = {"bytes_sent": 2 * of_client, "bytes_sent_total": 3 * of_client}
+    assert step.metrics(state) == expected | {"clients_dropped": 0}
+
+
+@pytest.mark.parametrize(
+    ("weighting", "third", "share"), [("uniform", {}, 2 / 3), ("examples", {2: []}, 1)]
+)
+def test_scaffold_weighs_a_small_round_against_all_clients(weighting, third, share):
+    """After one local step, a client's control variate is its gradient."""
+    clients = {0: FIRST_BATCH, 1: BATCHES[1, :8]}
+    algorithm = Scaffold(IID(num_clients=3), weighting=weighting)
+    _, state, _ = trained(with_loss, lambda: W, algorithm, [clients | third])
+    gradients = [jax.grad(error)(W, examples) for examples in clients.values()]
+    assert_close(*jax.tree.leaves(state.algorithm.clients), np.stack([*gradients, 0 * W]))
+    assert_close(*jax.tree.leaves(state.algorithm.server), share * mean(gradients))
 
 
 @pytest.mark.exhaustive
@@ -200,11 +217,20 @@ def test_a_robust_rule_leaves_out_and_counts_a_client_that_is_not_finite():
     assert_close(step.unreplicate(state)[0], weights)
 
 
+def with_stages(*stages):
+    return FedAvg(aggregate=stages, weighting="uniform")
+
+
 @pytest.mark.parametrize(
     ("algorithm", "clients", "message"),
     [
         (FedAvg(clients_per_round=4), FIRST_BATCH, "a call is a round"),
-        (FedAvg(), CLIENTS, "has 4 clients, but clients_per_round is 10"),
+        (FedAvg(clients_per_round=3), CLIENTS, "has 4 clients, but clients_per_round is 3"),
+        (FedAvg(min_clients=5), CLIENTS, "4 of these clients have examples, but a round needs 5"),
+        (with_stages(Clip(1.0), SecureSum()), CLIENTS | {0: [], 1: []}, "a round needs 3"),
+        (with_stages(Clip(1.0), SecureSum(groups=2)), CLIENTS, "groups of `aggregate` need all 10"),
+        (Scaffold(IID(num_clients=4), 5), CLIENTS, "5 is not possible with 4 clients"),
+        (FedAvg(), {0: FIRST_BATCH, 1: None}, "not like the batch of `init`"),
         (FedAvg(clients_per_round=1), {0: FIRST_BATCH[:, :3]}, "not like the batch of `init`"),
         (FedAvg(clients_per_round=1), {0: FIRST_BATCH[:0]}, "0 of these clients have examples"),
         (FedAvg(failure_rate=0.5), CLIENTS, "cannot apply `failure_rate`.*from_loss"),

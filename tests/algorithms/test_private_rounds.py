@@ -20,10 +20,10 @@ def descend(w, x):
     return w - 100 * gradient, value
 
 
-def started(function=descend, create=lambda: jnp.zeros(SIZE), **settings):
+def started(function=descend, create=lambda: jnp.zeros(SIZE), cohort=2, **settings):
     privacy = ClientPrivacy(**{"delta": 1e-3, "clip": 0.5} | settings)
     algorithm = FedAvg(
-        clients_per_round=2, sampling="poisson", weighting="uniform", privacy=privacy
+        clients_per_round=cohort, sampling="poisson", weighting="uniform", privacy=privacy
     )
     step = research.jit(function, algorithm=algorithm, mesh={})
     return step, step.init(create, CLIENTS[0])
@@ -68,6 +68,17 @@ def test_the_step_takes_each_of_its_own_samples_once_and_keeps_the_budget():
         for sample in samples:
             state, _ = step(state, sample)
     assert 1.2 < step.metrics(state)["epsilon"] <= 1.5
+
+
+@pytest.mark.usefixtures("fixed_secrets")
+def test_fewer_clients_than_the_default_all_take_part_and_pay_for_it():
+    step, state = started(cohort=FedAvg.clients_per_round, noise_multiplier=0.02, epsilon=1e9)
+    five = {n: CLIENTS[2 * n] for n in range(5)}
+    state, _ = step(state, next(step.batches(state, five, steps=1)))
+    sums = -5 / 0.5 * step.unreplicate(state)[:6]  # in units of the bound
+    assert_close(sums, np.array([1, 1, 1, 1, 1, 0]), tolerance=0.1)  # five deviations of the noise
+    epsilon = accounting.pld_epsilon([(Event(0.02, 1.0), 1)], 1e-3, accounting.COARSE)
+    assert step.metrics(state)["epsilon"] == pytest.approx(epsilon, 0.01)
 
 
 def with_statistic(state, x):

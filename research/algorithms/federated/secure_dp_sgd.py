@@ -147,15 +147,16 @@ class SecureDPSGD(ExamplePrivacy):
             )
 
     def resolve(self, setup: Setup) -> Self:
+        resolved = super().resolve(setup)
         mean = len(setup.data.train) / max(setup.data.num_clients, 1)
         batch = self.sampling_probability * mean
-        if batch * self.clients_per_round > MAX_EXAMPLES:
+        if batch * resolved.clients_per_round > MAX_EXAMPLES:
             raise UserError(
                 f"--algorithm.sampling-probability {self.sampling_probability:g} draws more than "
                 f"the {MAX_EXAMPLES:,} examples that a secure sum can add up: use "
-                f"{0.9 * MAX_EXAMPLES / mean / self.clients_per_round:.2g} or less"
+                f"{0.9 * MAX_EXAMPLES / mean / resolved.clients_per_round:.2g} or less"
             )
-        return replace(super().resolve(setup), expected_batch=self.expected_batch or batch)
+        return replace(resolved, expected_batch=self.expected_batch or batch)
 
     def optimizer_steps(self, cohorts: Cohorts) -> np.ndarray:
         return np.zeros(len(cohorts.clients), np.int64)  # the server has the optimizer

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from research.algorithms import Algorithm, Synchronous
+from research.algorithms import Synchronous
 from research.base.configuration import with_settings
 from research.base.paths import with_absolute_paths
 from research.data import DataConfig, Dataset, LabeledTextConfig, SoftLabels, load_data
@@ -100,8 +100,10 @@ def prepare(
         )
     if "leaked-validation" not in experiment.run.accept:
         loaded = without_copies(loaded)
-    if isinstance(getattr(experiment.algorithm, "partition", None), Automatic):
-        algorithm = _with_clients_of(loaded, experiment.algorithm)
+    partition = getattr(experiment.algorithm, "partition", None)
+    if isinstance(partition, Automatic):
+        changes = {"partition": partition.for_data(loaded)}
+        algorithm = with_settings(experiment.algorithm, changes, "algorithm")
         if loaded.clients is not None and algorithm.privacy_needs() != "none":
             # Named clients are prepared in another way than those that a partition draws.
             return prepare(replace(requested, algorithm=algorithm), mesh, secret)
@@ -142,17 +144,6 @@ def prepare(
         check_splits(loaded, loss.ignore)
     report_choices(given, experiment)
     return run_setup
-
-
-def _with_clients_of(data: Dataset, algorithm: Algorithm) -> Algorithm:
-    """Returns `algorithm` with the partition that `auto` means for `data`. Its default cohort is
-    at most all named clients."""
-    settings = vars(algorithm)
-    changes = {"partition": settings["partition"].for_data(data)}
-    default = getattr(type(algorithm), "clients_per_round", None)
-    if data.clients is not None and default and settings["clients_per_round"] == default:
-        changes["clients_per_round"] = min(default, len(np.unique(data.clients.train)))
-    return with_settings(algorithm, changes, "algorithm")
 
 
 def _with_batch_for(data: Dataset, experiment: Experiment) -> Experiment:

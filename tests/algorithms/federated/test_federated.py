@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 
 from research.aggregation.robust import Median
-from research.algorithms import FedAvg, FedNova, FedProx, FedSGD, MimeLite, Scaffold
+from research.algorithms import ClientPrivacy, FedAvg, FedNova, FedProx, FedSGD, MimeLite, Scaffold
 from research.base.configuration import check
+from research.data import IID, Dirichlet, Natural
 from research.errors import UserError
 from research.models import MLPConfig
 from research.optimizers import Adam, AdamW
@@ -34,6 +35,7 @@ from tests.algorithms.federated.tiny import (
     initial_parameters,
     only,
     run,
+    setup,
     training,
     with_nan,
 )
@@ -313,6 +315,24 @@ def test_an_error_names_the_option_and_a_fix(change: dict[str, Any], sentence: s
         check(algorithm, "algorithm")
         algorithm.check(MeshConfig(), LOCAL_SGD, 4)
     assert sentence in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("partition", "expected"), [(IID(5), 5), (Dirichlet(5), 5), (Natural(), CLIENTS), (IID(11), 10)]
+)
+def test_the_default_round_has_at_most_all_clients(partition: Any, expected: int) -> None:
+    algorithm = FedAvg(partition)
+    assert algorithm.resolve(setup(algorithm)).clients_per_round == expected
+
+
+def test_privacy_and_other_settings_hold_for_the_smaller_default() -> None:
+    private = FedAvg(IID(5), sampling="poisson", weighting="uniform", privacy=ClientPrivacy())
+    stated = replace(private, clients_per_round=5)
+    assert private.resolve(setup(private)) == stated.resolve(setup(stated))
+    with pytest.raises(UserError, match="min-clients 6 is more than the 5 clients"):
+        build(FedAvg(IID(5), min_clients=6))
+    with pytest.raises(UserError, match="clients-per-round 6 is not possible with 5 clients"):
+        build(FedAvg(IID(5), clients_per_round=6))
 
 
 @pytest.mark.parametrize(

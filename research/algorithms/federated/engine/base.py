@@ -108,9 +108,12 @@ class FederatedAlgorithm(FederatedMethod):
         )
 
     def resolve(self, setup: Setup) -> Self:
+        algorithm = self.for_clients(setup.data.num_clients)
+        if algorithm is not self:  # a robust rule, for example, may need more clients
+            algorithm.check(MeshConfig(), setup.optimizer, setup.batch_size)
         devices = setup.mesh.shape["replica"]
-        per_device = max(self.rows_per_round(setup.data.num_clients, devices) // devices, 1)
-        return self.with_schedule(setup.workload(), per_device, setup.batch_size)
+        per_device = max(algorithm.rows_per_round(setup.data.num_clients, devices) // devices, 1)
+        return algorithm.with_schedule(setup.workload(), per_device, setup.batch_size)
 
     def build(self, setup: Setup) -> Training:
         check_cohort(self.clients_per_round, setup.data.num_clients)
@@ -342,11 +345,12 @@ class UpdateOnlySettings(AggregationSettings, PoissonSamplingSettings, ClientSto
             )
 
     def resolve(self, setup: Setup) -> Self:
+        resolved = super().resolve(setup)
         if self.privacy is None:
-            return super().resolve(setup)
+            return resolved
         clients, schema = setup.data.num_clients, setup.data.schema
-        privacy = self.privacy.resolve(clients, self.clients_per_round, setup.steps, schema)
-        return replace(super().resolve(setup), privacy=privacy)
+        privacy = self.privacy.resolve(clients, resolved.clients_per_round, setup.steps, schema)
+        return replace(resolved, privacy=privacy)
 
     def build(self, setup: Setup) -> Training:
         training = super().build(setup)

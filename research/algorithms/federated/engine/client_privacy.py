@@ -172,7 +172,7 @@ class PrivateRounds(FederatedStep):
         own = self._whole(state).algorithm
         violations = self._privacy_violations(self._privacy.seed, public_weights, accept)
         everyone = self._clients_in(clients or [None], "give `batches` all clients")
-        expected = self._algorithm.clients_per_round
+        expected = self._with_privacy(self._privacy).for_clients(len(everyone)).clients_per_round
         first = int(own.step)
         with spelled_as_arguments():
             privacy = self._privacy.resolve(len(everyone), expected, steps)
@@ -181,7 +181,7 @@ class PrivateRounds(FederatedStep):
 
         self._clients = everyone
         self._num_clients = len(everyone)
-        self._algorithm = self._with_privacy(privacy)
+        self._algorithm = replace(self._with_privacy(privacy), clients_per_round=expected)
         self._account = account
         self._keys = keys = StepKeys.of(None, privacy.seed)  # no noise may meet two different sums
         self._drawn = None

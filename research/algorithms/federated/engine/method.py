@@ -40,6 +40,7 @@ from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.federated.partition import Automatic
 from research.data.source import weighted
 from research.errors import UserError
+from research.hosts.group.log import inform_once
 from research.losses import Totals
 from research.losses.loss import divisor, mean_loss
 from research.optimizers import SGD, Optimizer
@@ -425,8 +426,8 @@ class FederatedMethod(Algorithm):
     natural if the data name clients, and otherwise iid)."""
 
     clients_per_round: PositiveInt = 10
-    """Number of clients that take part in a round, a multiple of --mesh.replica. With the default,
-    fewer than 10 named clients all take part."""
+    """Number of clients that take part in a round, a multiple of --mesh.replica. The default of 10
+    stands for all clients if there are fewer."""
 
     sampling: CohortSampling = "uniform"
     """How the clients of a round are chosen: uniform (at random), weighted (at random, by their
@@ -572,6 +573,14 @@ class FederatedMethod(Algorithm):
             self.rows_per_round(data.num_clients, devices),
             None if keys is None else keys.sampling,
         )
+
+    def for_clients(self, num_clients: int) -> Self:
+        """Returns the algorithm whose default round has at most all clients (0: unknown)."""
+        default = type(self).clients_per_round
+        if self.clients_per_round != default or not 0 < num_clients < default:
+            return self
+        inform_once(f"a round has all {num_clients} clients, since there are fewer than {default}")
+        return replace(self, clients_per_round=num_clients)
 
     def with_schedule(self, workload: Workload, per_device: int, batch_size: int) -> Self:
         """Returns the algorithm with the best schedule by estimate, unless it states one."""

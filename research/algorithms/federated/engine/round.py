@@ -71,6 +71,9 @@ from research.recipe.stack import (
     zeros_of,
 )
 
+ALL_EXAMPLES = "all_examples"
+"""The entry in which a step's round has the number of examples of all clients, in each row."""
+
 
 class FederatedState(NamedTuple):
     """The state of the server and of all clients between two rounds."""
@@ -442,7 +445,9 @@ class Round[Single: ServerModel = RunStep](Engine[Single]):
         )
         participation = sums.answered / self.population.clients
         is_weighted = self.algorithm.weighs_participation and self.algorithm.weighting == "examples"
-        if is_weighted and self.examples is not None:
+        if ALL_EXAMPLES in info:
+            participation = sums.weight / info[ALL_EXAMPLES][0]
+        elif is_weighted and self.examples is not None:
             participation = sums.weight / float(self.examples)
         before = (state.parameters, state.server, state.optimizer)
         server = self.algorithm.server_update(

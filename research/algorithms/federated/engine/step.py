@@ -23,13 +23,15 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
+from research.aggregation.secure import MIN_CLIENTS
 from research.algorithms.batching_step import BatchingStep
-from research.algorithms.federated.engine.aggregation import Aggregation
+from research.algorithms.federated.engine.aggregation import GROUPING, Aggregation
 from research.algorithms.federated.engine.method import (
     FederatedMethod,
     add_sums,
 )
 from research.algorithms.federated.engine.round import (
+    ALL_EXAMPLES,
     ClientResults,
     FederatedState,
     joined,
@@ -48,10 +50,10 @@ from research.algorithms.federated.engine.step_shapes import (
     Way,
     Ways,
 )
-from research.algorithms.step_state import CheckedBatches, Inputs, State
+from research.algorithms.step_state import CheckedBatches, Inputs, State, StepCounter
 from research.base import Tree
 from research.communication.collective import DEVICE
-from research.data.federated.cohorts import DeviceExamples, given_round
+from research.data.federated.cohorts import DeviceExamples, check_cohort, given_round
 from research.errors import RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_of_cost
 from research.parallel.local_steps.local_step import LocalStep
@@ -114,14 +116,22 @@ class _Answers(NamedTuple):
     is_finite: jax.Array
 
 
+class _Senders(NamedTuple):
+    """Numbers of clients that have had examples."""
+
+    in_round: int
+    so_far: int
+
+
 class FederatedStep(BatchingStep):
     """A step of `research.jit` whose calls are rounds. Each takes `{number: examples}`."""
 
     def __init__(self, step: Jit, algorithm: FederatedMethod):
         _check_settings(algorithm)
+        self._num_clients: int = getattr(algorithm.partition, "num_clients", 0)
+        algorithm = algorithm.for_clients(self._num_clients)
         super().__init__(step, algorithm, algorithm.clients_per_round)
         self._algorithm = algorithm
-        self._num_clients: int = getattr(algorithm.partition, "num_clients", 0)
         self._sizes: set[int] = set()
         """The numbers of examples that clients have had so far."""
         self._shapes_of = cache(ShapesOfStep)
@@ -129,6 +139,9 @@ class FederatedStep(BatchingStep):
         """The ways that each local step has needed so far. The two flags say whether the round has
         padded its examples, and whether it has masked whole batches."""
         self._last_round: _Answers | None = None
+        self._counter = StepCounter()
+        self._senders: dict[int, _Senders] = {}
+        """The senders of each round, from 1. The stored state has no place for them."""
 
     def _new_engine(self, local: LocalStep) -> RoundOfStep:
         algorithm = self._algorithm
@@ -144,12 +157,13 @@ class FederatedStep(BatchingStep):
             _check_nothing_bypasses(local, jax.tree.leaves(model.buffers.numbers), setting)
         optimizer = _server_optimizer(algorithm)
         round_ = RoundOfStep(model, algorithm, aggregation, optimizer, self._num_clients)
-        is_default = algorithm.partition is FederatedMethod.partition
-        if jax.tree.leaves(round_.shardings.clients) and (is_default or not self._num_clients):
-            raise UserError(
-                f"{self._method} keeps a state for each client, so it needs the number of all "
-                "clients: give it as partition=research.data.IID(num_clients=...)"
-            )
+        if jax.tree.leaves(round_.shardings.clients):
+            if algorithm.partition is FederatedMethod.partition or not self._num_clients:
+                raise UserError(
+                    f"{self._method} keeps a state for each client, so it needs the number of all "
+                    "clients: give it as partition=research.data.IID(num_clients=...)"
+                )
+            check_cohort(algorithm.clients_per_round, self._num_clients)
         return round_
 
     def _round(self, local: LocalStep) -> RoundOfStep:
@@ -167,10 +181,16 @@ class FederatedStep(BatchingStep):
         usual, _, given = self._beside_batch(others, named)
         clients = self._clients_in(given, "a call is a round: pass its clients")
         cohort = self._algorithm.clients_per_round
-        if len(clients) != cohort:
+        if len(clients) > cohort:
             raise UserError(
                 f"this round has {len(clients)} clients, but clients_per_round is {cohort}: give "
-                f"so many, or give {self._method} the setting clients_per_round={len(clients)}"
+                f"fewer, or give {self._method} the setting clients_per_round={len(clients)}"
+            )
+        stages = self._round(usual).aggregation.stages
+        if len(clients) < cohort and any(x.name in GROUPING and x.output == "all" for x in stages):
+            raise UserError(
+                f"this round has {len(clients)} clients, but the groups of `aggregate` need all "
+                f"{cohort}: give so many, or the setting clients_per_round={len(clients)}"
             )
         self._check_clients([*clients], [*map(size_of, clients.values())])
         return self._round_of(usual, others, named, clients)
@@ -183,9 +203,14 @@ class FederatedStep(BatchingStep):
                 f"with {self._method}, {advice} in the place of the batch, as in "
                 "{0: examples, 7: examples}"
             )
-        clients = {n: self._examples([each[n] for each in given], is_client=True) for n in given[0]}
+        clients = {}
+        for number in given[0]:
+            data = [each[number] for each in given]
+            clients[number] = {} if _is_empty(data) else self._examples(data, is_client=True)
         count = sum(size_of(examples) > 0 for examples in clients.values())
-        least = max(self._round(self._first).population.min_clients, 1)
+        round_ = self._round(self._first)
+        has_secure_sum = any(stage.secret for stage in round_.aggregation.stages)
+        least = max(round_.population.min_clients, MIN_CLIENTS if has_secure_sum else 1)
         if count < least:
             raise UserError(
                 f"{count} of these clients have examples, but a round needs {least}: give more "
@@ -204,14 +229,13 @@ class FederatedStep(BatchingStep):
         """Returns the inputs for some `clients`. One without examples takes no part. The `usual`
         step has the batch of `init`."""
         sizes = {number: size_of(examples) for number, examples in clients.items()}
-        takes_part = {number: size > 0 for number, size in sizes.items()}
         batch_sizes = {size: self._batch_sizes(size) for size in sizes.values() if size}
         # Clients side by side compute all ways, so whole batches join the short ones in theirs.
         # But a private update must not depend on other clients, not even in its rounding.
         has_short = any(min(rows) < usual.rows for rows in batch_sizes.values())
         masks_all = has_short and self._round(usual).width > 1 and not self._is_private
         groups: dict[tuple[Lengths, bool], dict[int, _Present]] = defaultdict(dict)
-        for number in filter(takes_part.get, clients):
+        for number in filter(sizes.get, clients):
             examples = clients[number]
             lengths = tuple(array.shape[1:] for array in examples.values())
             fit = self._shapes_of(usual).fit(lengths, batch_sizes[sizes[number]], masks_all)
@@ -220,7 +244,7 @@ class FederatedStep(BatchingStep):
         for (room, is_padded), present in groups.items():
             local, shared = self._local_for(others, named, next(iter(present)), room)
             ways = self._ways_for(local, is_padded, masks_all, present)
-            cohort = self._cohort(local, takes_part, present, ways, secret)
+            cohort = self._cohort(local, sizes, present, ways, secret)
             calls.append((local, Inputs(shared, cohort)))
         if len(calls) == 1:
             return calls[0]
@@ -257,15 +281,18 @@ class FederatedStep(BatchingStep):
             raise UserError(f"{problem}, and change the step's roles: pad them to that shape")
         return local, shared
 
+    @property
+    def _weighs_all(self) -> bool:
+        return self._algorithm.weighs_participation and self._algorithm.weighting == "examples"
+
     def _check_clients(self, numbers: Sequence[int], sizes: Sequence[int]) -> None:
-        algorithm = self._algorithm
         if jax.tree.leaves(self._shapes.algorithm.clients) and max(numbers) >= self._num_clients:
             raise UserError(
                 f"client {max(numbers)} is not among the {self._num_clients} clients of the "
                 "algorithm's partition: number them from 0, or raise its num_clients"
             )
-        weighs_all = algorithm.weighs_participation and algorithm.weighting == "examples"
-        if weighs_all and len(numbers) < self._num_clients and len({*self._sizes, *sizes}) > 1:
+        are_unequal = len({*self._sizes, *sizes}) > 1
+        if self._weighs_all and len(numbers) < self._num_clients and are_unequal:
             raise UserError(
                 f"{self._method} weighs a round against all clients, whose unequal sizes a step "
                 'does not know: use weighting="uniform"'
@@ -275,15 +302,17 @@ class FederatedStep(BatchingStep):
     def _cohort(
         self,
         local: LocalStep,
-        takes_part: dict[int, bool],
+        all_sizes: dict[int, int],
         present: dict[int, _Present],
         ways: Ways,
         secret: np.ndarray | None,
     ) -> _Cohort:
         """Returns the batch for the clients of a round, of which this program has the `present`."""
-        numbers = [*takes_part]
-        sizes = np.zeros(self._round(local).population.cohort, int)
-        sizes[: len(numbers)] = [present[n].size if n in present else 0 for n in numbers]
+        # A spare row stores the old state of its client, so it must not repeat one of the round.
+        absent = (number for number in itertools.count() if number not in all_sizes)
+        cohort = self._round(local).population.cohort
+        numbers = [*all_sizes, *itertools.islice(absent, cohort - len(all_sizes))]
+        sizes = np.array([present[n].size if n in present else 0 for n in numbers])
         work = self._algorithm.local_work(local.rows)
         steps = np.minimum(-(-sizes // local.rows) * work.epochs, work.max_steps or np.inf)
         by_device = np.minimum(sizes, steps * local.rows).reshape(local.mesh.shape[DEVICE], -1)
@@ -302,7 +331,10 @@ class FederatedStep(BatchingStep):
         on_device = DeviceExamples(np.array([room]), by_device.shape[1])
 
         info, examples = given_round(numbers, sizes, examples, work, on_device)
-        info["sampled"] = np.pad([*takes_part.values()], (0, len(sizes) - len(numbers)))
+        info["sampled"] = np.array([all_sizes.get(number, 0) > 0 for number in numbers])
+        if self._weighs_all:  # absent clients are as large as the others, by `_check_clients`
+            total = sum(all_sizes.values()) * max(self._num_clients / len(all_sizes), 1)
+            info[ALL_EXAMPLES] = np.full(cohort, total, np.float32)
         return _Cohort(info, examples, ways, secret)
 
     def _ways_for(
@@ -325,6 +357,18 @@ class FederatedStep(BatchingStep):
                 "round: pad your clients to a few lengths"
             )
         return ways
+
+    def _used(self, arguments: tuple[Tree, ...], state: State, inputs: Inputs) -> Inputs:
+        cohort = inputs.batch
+        if isinstance(cohort, _Parts):
+            _, part = cohort.calls[0]  # each part knows all clients of the round
+            cohort = part.batch
+        count = int(cohort.info["sampled"].sum())
+        rounds = self._counter.read(state.algorithm.step)
+        # After a resume, this round stands for the earlier ones.
+        before = self._senders.get(rounds, _Senders(count, rounds * count))
+        self._senders[rounds + 1] = _Senders(count, before.so_far + count)
+        return inputs
 
     def _run(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         if not isinstance(inputs.batch, _Parts):
@@ -368,6 +412,7 @@ class FederatedStep(BatchingStep):
         return self._state_after(local, state, after._replace(clients=clients)), [*outputs, answers]
 
     def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
+        self._counter.advance(state.algorithm.step)
         # The host checks the round before, so that it need not wait for this one.
         answers = outputs.pop()
         self._check_last_step()
@@ -408,7 +453,13 @@ class FederatedStep(BatchingStep):
         return CheckedBatches(state.arrays, batches)
 
     def _metrics(self, state: State) -> dict[str, Tree]:
-        return super()._metrics(state) | {"clients_dropped": state.algorithm.dropped}
+        metrics = super()._metrics(state) | {"clients_dropped": state.algorithm.dropped}
+        # A private step notes no senders, since their number is secret.
+        if senders := self._senders.get(int(state.algorithm.step)):
+            of_client = metrics["bytes_sent"] // self._algorithm.clients_per_round
+            metrics["bytes_sent"] = senders.in_round * of_client
+            metrics["bytes_sent_total"] = senders.so_far * of_client
+        return metrics
 
 
 def _next_power(base: int, least: float) -> int:
@@ -422,7 +473,13 @@ def _room(base: int, count: float, spare: int) -> int:
 
 def size_of(examples: Batch) -> int:
     """Returns the number of a client's `examples`."""
-    return len(next(iter(examples.values())))
+    return len(next(iter(examples.values()), ()))
+
+
+def _is_empty(data: Tree) -> bool:
+    """Returns whether a client has only empty lists and arrays, of any dtype and rank."""
+    arrays = jax.tree.leaves(data, is_leaf=lambda node: node is None)  # None is a mistake
+    return all(np.shape(array)[:1] == (0,) for array in arrays)
 
 
 def _shapes_of_outputs(local: LocalStep) -> Hashable:
