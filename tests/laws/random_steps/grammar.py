@@ -295,6 +295,8 @@ def draw(seed, subject=None):
     if subject in WITH_NETWORKS:  # the other habits are those of a mean over examples
         habits = [habit for habit in case.habits if habit in ("MultiSteps", "clipping", "average")]
         return WITH_NETWORKS[subject](choose, case._replace(habits=tuple(habits), results=()))
+    if case.optimizer == "muon":  # it would amplify the rounding of float16 beyond any tolerance
+        case = without(case, "masters")
     if subject == "dp-sgd":  # it pays for one gradient, and its dropout is secret
         case = without(case, "scan", "two losses", "dropout")._replace(fires="ghost clipping")
     if subject == "stale gradients":  # a worker sends one gradient, whose whole step is scaled
