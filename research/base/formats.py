@@ -3,12 +3,13 @@
 Version 0.1 wrote format 1, and version 0.2 format 2. Neither stored the number. Content of an
 earlier format is migrated in memory when it is read, so reading changes no file.
 
-To change a format, add a migration to its row. That also raises its number.
+To change a format, raise the number in its row. Add a migration unless the change only adds
+settings or files.
 """
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -22,22 +23,15 @@ UNNUMBERED = 2
 """Format of content without a number. `research.migrations` converts format 1 into it."""
 
 
-def _unchanged(content: Json) -> Json:
-    return content
-
-
 @dataclass(frozen=True)
 class Format:
     """A kind of stored content."""
 
     name: str
-    migrations: tuple[Callable[[Json], Json], ...] = (_unchanged,)
-    """Functions from each format to the next one, beginning with `UNNUMBERED`."""
-
-    @property
-    def number(self) -> int:
-        """Number of the format that this version writes."""
-        return UNNUMBERED + len(self.migrations)
+    number: int
+    """Number of the format that this version writes."""
+    migrations: Mapping[int, Callable[[Json], Json]] = field(default_factory=dict)
+    """Functions by the number of the format that they convert into the next one."""
 
     def numbered(self, content: Json) -> Json:
         """Returns `content` with the number of its format, to be stored."""
@@ -59,8 +53,9 @@ class Format:
 
     def migrate(self, content: Json, number: int) -> Json:
         """Returns `content` of the format `number` in the current one. It may be changed."""
-        for migration in self.migrations[max(number - UNNUMBERED, 0) :]:
-            content = migration(content)
+        for earlier in range(number, self.number):
+            if earlier in self.migrations:
+                content = self.migrations[earlier](content)
         return content
 
     def read(self, content: Any, path: Path | str) -> Json:
@@ -76,7 +71,8 @@ class Format:
 # Early builds of version 0.2 had other names: `vocabulary`, `classes` and `bpe`.
 
 
-def _config_of_format_2(config: Json) -> Json:
+def config_of_format_2(config: Json) -> Json:
+    """Returns a config with today's names. The later migrations only keep a run's examples."""
     algorithm = config.get("algorithm")
     if isinstance(algorithm, dict) and algorithm.get("type") == "Adasum":
         algorithm.setdefault("combines", "gradients")  # the only choice then, and no default now
@@ -147,35 +143,21 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-# Formats 4, 5 and 8 to 13 only add settings and files.
 RUN = Format(
-    "run folders",
-    (
-        _config_of_format_2,
-        _unchanged,
-        _unchanged,
-        _config_of_format_5,
-        _config_of_format_6,
-        _unchanged,
-        _unchanged,
-        _unchanged,
-        _unchanged,
-        _unchanged,
-        _unchanged,
-    ),
+    "run folders", 13, {2: config_of_format_2, 5: _config_of_format_5, 6: _config_of_format_6}
 )
 """`format.json` has the number of all files without their own. Migrations get `config.json`."""
-DATA = Format("descriptions of data", (_classes_to_outputs,))
-TOKENIZER = Format("tokenizers", (_bpe_to_subword,))
-SCHEMA = Format("schemas")
-LEDGER = Format("privacy ledgers")
-CHECKPOINT = Format("checkpoints", (_unchanged, _unchanged))  # format 4 may reorder stacked layers
-SNAPSHOT = Format("snapshots", (_unchanged, _unchanged))  # as does this one
-TOKENS = Format("token shards", (_unchanged, _unchanged))  # format 4 adds the split of each file
-TOKENS_PLAN = Format("plans of token shards", (_unchanged, _unchanged))  # and joins parts
-SWEEP = Format("sweeps")
-COMPARISON = Format("results of comparisons")
-REPRODUCTION = Format("results of reproductions")
-FEDERATION = Format("federation folders")
-RECEIPT = Format("receipts")
-ANSWERED_ROUNDS = Format("records of answered rounds")
+DATA = Format("descriptions of data", 3, {2: _classes_to_outputs})
+TOKENIZER = Format("tokenizers", 3, {2: _bpe_to_subword})
+SCHEMA = Format("schemas", 3)
+LEDGER = Format("privacy ledgers", 3)
+CHECKPOINT = Format("checkpoints", 4)  # format 4 may reorder stacked layers
+SNAPSHOT = Format("snapshots", 4)  # as does this one
+TOKENS = Format("token shards", 4)  # format 4 adds the split of each file
+TOKENS_PLAN = Format("plans of token shards", 4)  # and joins parts
+SWEEP = Format("sweeps", 3)
+COMPARISON = Format("results of comparisons", 3)
+REPRODUCTION = Format("results of reproductions", 3)
+FEDERATION = Format("federation folders", 3)
+RECEIPT = Format("receipts", 3)
+ANSWERED_ROUNDS = Format("records of answered rounds", 3)

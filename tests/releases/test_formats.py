@@ -21,6 +21,7 @@ from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.memory import snapshots
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.runs.preparation.saved_experiment import saved_experiment, stored_schema
+from research.runs.storage.guarantee import NEVER_CHECKED, judge
 from research.runs.sweep import record_settings
 from research.secure_aggregation import FileRecord
 from research.tools.comparison.page import read_results
@@ -170,7 +171,7 @@ def test_earlier_formats_open_and_a_newer_one_is_refused(name, tmp_path, monkeyp
     write(content)
     assert read() == content
     with monkeypatch.context() as newer_version:
-        newer_version.setitem(vars(kind), "migrations", (*kind.migrations, dict))
+        newer_version.setitem(vars(kind), "number", kind.number + 1)
         write(content)
     before = contents(tmp_path)
     with pytest.raises(UserError, match=f"format {kind.number + 1} of {kind.name}.*: upgrade"):
@@ -193,8 +194,18 @@ def test_data_of_format_6_keep_their_examples(kind, name, value):
     assert formats.RUN.migrate({"data": {"type": kind}}, 6)["data"][name] == value
 
 
+@pytest.mark.parametrize(("release", "is_checked"), [("2c258d5", False), ("df62713a", True)])
+def test_a_verdict_on_dp_ftrl_counts_since_its_groups_are_checked(release, is_checked, tmp_path):
+    unpack(release, tmp_path)
+    run = tmp_path / "runs/dp-sgd"
+    edit(run / "config.json", lambda config: config["algorithm"].update(type="DPFTRL"))
+    (run / "guarantee.json").write_text('{"unit": "example", "holds": true, "violations": []}')
+    assert (NEVER_CHECKED not in judge(RunFolder(run))) == is_checked
+
+
 def test_migrations_run_in_order_from_the_stored_number():
-    kind = formats.Format("numbers", (lambda c: {"x": c["x"] + 1}, lambda c: {"x": c["x"] * 10}))
+    migrations = {2: lambda c: {"x": c["x"] + 1}, 4: lambda c: {"x": c["x"] * 10}}
+    kind = formats.Format("numbers", 5, migrations)
     stored = [{"x": 1}, {"format": 3, "x": 1}, kind.numbered({"x": 1})]
     assert [kind.read(content, "file") for content in stored] == [{"x": 20}, {"x": 10}, {"x": 1}]
     for number in ("3", 0, True, None, 3.5):

@@ -44,13 +44,7 @@ def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:
 
     Only then can it be compared with an experiment of this version. Imports no code of the user.
     """
-    migrated = formats.RUN.migrate(without_retired(config), formats.UNNUMBERED)
-    completed = Experiment().to_json() | migrated
-    # Only the run itself continues with the values that the migrations state.
-    for name in {*formats.FILES_OF_FORMAT_5, "windows", "max_bytes"} - config.get(
-        "data", {}
-    ).keys():
-        completed["data"].pop(name, None)
+    completed = Experiment().to_json() | formats.config_of_format_2(without_retired(config))
     for name, annotation in field_types(Experiment).items():
         with contextlib.suppress(UserError):  # it has a class of the user
             completed[name] = to_json(from_json(annotation, completed[name]))
