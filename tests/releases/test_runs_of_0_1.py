@@ -16,6 +16,7 @@ from research.models.sampling.generation import Sampling
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.metrics import read
 from research.runs.migrations import upgrade
+from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
 from research.runs.preparation.restore import LoadedRun
 from research.runs.results.sample import sample
 from research.tools.cli.main import main
@@ -166,6 +167,17 @@ def test_loading_changes_no_file(copy_of, name):
 def test_samples_use_the_tokenizer_of_the_run(copy_of, name):
     run = copy_of(name)
     assert sample(run, ["the"], 5, Sampling(0.0)) == [(run / "sample.txt").read_bytes().decode()]
+
+
+def test_a_new_run_from_the_weights_has_their_tokenizer(copy_of):
+    run = copy_of("transformer")
+    characters = json.loads((run / "vocabulary.json").read_text())["characters"]
+    data = research.TextConfig("text.txt", context=8)
+    new = with_fixed_start(research.Experiment(data=data).replace(initialize_from=str(run)))
+    tokens = new.data.load().tokenizer.encode("the")
+    assert tokens.tolist() == [characters.index(character) for character in "the"]
+    with pytest.raises(UserError, match="belong to its own tokenizer"):
+        check_tokenizer(str(run), replace(data, tokenizer="byte").load())
 
 
 def test_another_model_is_refused(copy_of):

@@ -17,7 +17,6 @@ from typing import Any, Protocol
 import numpy as np
 
 from research.base.cache import cache_folder, read_cached, save_atomically
-from research.base.file_status import exists
 from research.base.optional_packages import quiet_transformers
 from research.data.tokenizers.auto_tokenizer import GENERATION, TOKEN_IDS, read_tokenizer
 from research.errors import UserError
@@ -166,8 +165,11 @@ class SubwordTokenizer:
         """Returns the tokenizer of a pretrained model or a run. Raises UserError without one."""
         from tokenizers import Tokenizer
 
-        if exists(folder / "data.json") and exists(file := folder / "tokenizer.json"):
-            return as_subwords(tokenizer_from_json(file.read_text(encoding="utf-8")))
+        from research.run_folder.storage.folder import RunFolder
+
+        run = RunFolder(folder)
+        if run.has("data") and run.has("tokenizer"):
+            return as_subwords(tokenizer_from_json(json.dumps(run.read("tokenizer"))))
         content, settings = read_tokenizer(folder)
         return cls(Tokenizer.from_str(content), settings)
 

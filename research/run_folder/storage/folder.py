@@ -67,6 +67,7 @@ from research.hosts.group.log import inform_once, log, warn_of_failure
 from research.hosts.group.processes import is_first
 from research.migrations.config_of_format_1 import convert_config, is_of_format_1, without_secrets
 from research.migrations.retired_settings import RETIRED, Retired, retired_in, without_retired
+from research.migrations.run_files import units_from
 from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.json_files import RESTORE, checking_types, read_json
 from research.run_folder.storage.remote_runs import address_in, fetch_run, read_file, working_folder
@@ -537,6 +538,15 @@ class RunFolder:
             remove_lock(self.path / ".lock")
             self.path.rmdir()
 
+    def has(self, name: str) -> bool:
+        """Returns whether `read` finds a file."""
+        return exists(self.path / f"{self._stored_name(name)}.json")
+
+    def _stored_name(self, name: str) -> str:
+        if name == "tokenizer" and not exists(self.path / "tokenizer.json"):
+            return "vocabulary" if exists(self.path / "vocabulary.json") else name
+        return name
+
     def read(self, name: str, missing_ok: bool = False) -> Json:
         """Returns the content of `<name>.json` in the current format. Raises UserError for a newer
         format, and as `read_as_stored` does. With `missing_ok`, a missing file is empty."""
@@ -545,16 +555,18 @@ class RunFolder:
 
     def _read_with_retired(self, name: str, missing_ok: bool) -> Json:
         number = self.format
-        file = name
-        if name == "tokenizer" and not exists(self.path / "tokenizer.json"):
-            file = "vocabulary" if exists(self.path / "vocabulary.json") else name
-        if missing_ok and not exists(self.path / f"{file}.json"):
+        file = self._stored_name(name)
+        if missing_ok and not self.has(name):
             return {}
         content = self.read_as_stored(file)
         if number == 1 and name == "config":
             content = convert_config(content, inform_once)
         if number == 1 and name == "environment":
             content = without_secrets(content)
+        if name == "step" and content and "units_from" not in content:
+            with checking_types(self.path / "step.json"):
+                sizes = read_json(self.path / "batch_sizes.json")
+                content["units_from"] = units_from(content, sizes)
         if name in NUMBERED:
             return NUMBERED[name].read(content, self.path / f"{file}.json")
         return formats.RUN.migrate(content, number) if name == "config" else content

@@ -92,7 +92,7 @@ def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[
     has_same_files = data.raw_digest != "" and stored.get("raw_digest") == data.raw_digest
     may_have_same_files = has_same_files or "raw_digest" not in stored
     has_first_token = first_token(data.tokenizer) is not None
-    if size_of(data.train) is None and stored.get("examples", {}).get("train"):
+    if size_of(data.train) is None and stored["examples"]["train"]:
         return ["a stream is no longer read into memory"]
     if isinstance(config, TextConfig) and has_first_token and may_have_same_files:
         return ["documents begin with the tokenizer's first token"]
@@ -110,7 +110,7 @@ def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[
     may_be_same_arrays = data.raw_digest == "" and KEEPS_COPIES in data.notes
     if folder.format < FORMAT_WITHOUT_LEAKS and (has_same_files or may_be_same_arrays):
         return ["copies stay in one split, and row numbers and a row of totals are left out"]
-    is_images = isinstance(setup.experiment.data, ImageFolderConfig)
+    is_images = isinstance(config, ImageFolderConfig)
     if is_images and has_same_files and any(KEEPS_COPIES in note for note in data.notes):
         return ["copies of an image stay in one split"]
     return []
@@ -154,7 +154,7 @@ def _has_examples_of(folder: RunFolder, setup: RunSetup, has_old_values: bool) -
     """Returns whether nothing shows that the same files have become other examples."""
     data, config = setup.data, setup.experiment.data
     sizes = data.sizes()
-    stored = folder.read("data").get("examples", sizes)
+    stored = folder.read("data")["examples"]
     # Held-out passages that repeat the training text are left out after the files are read.
     splits = ["train"] if data.is_decontaminated else list(sizes)
     if any(stored.get(split) != sizes[split] for split in splits):
@@ -195,8 +195,6 @@ def with_stored_encoding(
 
     Raises UserError if they do not fit its model.
     """
-    if exists(folder.path / "vocabulary.json") and not exists(folder.path / "tokenizer.json"):
-        on_process_0(lambda: folder.write("tokenizer", folder.read("tokenizer")))
     if was_unprepared(folder.retired_in_config()) and not exists(folder.path / SCHEMA):
         # Private estimates would replace the scales and categories that the weights know.
         on_process_0(lambda: folder.write("schema", stored_schema(folder).to_json()))

@@ -17,7 +17,7 @@ def without_record(folder: RunFolder, planned: Json, context: int) -> Json:
     if folder.format >= FIRST_FORMAT:
         cause = "consumed.json is missing, and the present settings may give another position"
         refuse_other_examples(cause, RESTORE)
-    units = total_parts(folder, read_json(folder.path / "step.json"))
+    units = total_parts(folder.read("step", missing_ok=True))
     examples = units.get("examples")
     if not examples and context:
         examples = [(step, count // context) for step, count in units.get("tokens", ())]

@@ -48,7 +48,7 @@ def upgrade(folder: RunFolder, draws: bytes = b"") -> None:
     path = folder.path
     config = convert_config(folder.read_as_stored("config"), inform_once)
     files = {name: read_with_digest(folder, name) for name in ("data", "environment")}
-    if exists(path / "vocabulary.json"):
+    if folder.has("tokenizer"):
         files["tokenizer"] = folder.read("tokenizer")
     if releases := privacy.releases_of(folder):
         files["releases"] = releases

@@ -101,8 +101,8 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> Json:
     if folder.is_of_own_loop:
         return folder_content(folder, curves.arrays(), curves.last, state)
     path = folder.path
-    step_content = read_json(path / "step.json")
-    columns = with_totals(curves.arrays(), total_parts(folder, step_content))
+    step_content = folder.read("step", missing_ok=True)
+    columns = with_totals(curves.arrays(), total_parts(step_content))
     votes = spent_on_votes(folder)
     columns |= {name: np.full(len(columns["step"]), votes[name]) for name in votes}
     origin = Parent.read(path)
@@ -203,7 +203,7 @@ def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, 
     `first` is the step from which the run continues. The units and bytes of earlier steps are
     kept, because the run may have had another batch or mesh.
     """
-    previous = read_json(folder.path / "step.json") if first else {}
+    previous = folder.read("step", missing_ok=True) if first else {}
     of_steps = {
         step: collectives(training.program_text(step), mesh.shape) if mesh.size > 1 else []
         for step, _ in training.layouts.after(first)
@@ -228,7 +228,7 @@ def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, 
         for step, own in of_steps.items()
     ]
     earlier = [part for part in previous.get("bytes_per_step", []) if part["from"] < first]
-    units = total_parts(folder, previous).get(training.data.unit, [])
+    units = total_parts(previous).get(training.data.unit, [])
     content = {
         "unit": training.data.unit,
         "units_per_step": training.units_per_step,

@@ -102,7 +102,7 @@ def with_encoding_of(folder: Path, experiment: Experiment) -> Experiment:
     """
     data: Any = experiment.data
     if isinstance(data, TextConfig):
-        tokenizer = read_json(folder / "tokenizer.json")
+        tokenizer = RunFolder(folder).read("tokenizer", missing_ok=True)
         kind = tokenizer.get("kind")
         if not tokenizer or kind == "byte" or not takes_tokenizer(data, kind):
             return experiment
@@ -161,7 +161,7 @@ def check_tokenizer(place: str, data: Dataset) -> None:
         fits = SubwordTokenizer.of_folder(source).has_tokens_of(tokenizer)
     else:
         source = source.parent if is_file(source) else working_folder(source)
-        if data.tokenizer is None or not exists(source / "tokenizer.json"):
+        if data.tokenizer is None or not RunFolder(source).has("tokenizer"):
             return
         fits = SubwordTokenizer.of_folder(source).has_tokens_of(as_subwords(data.tokenizer))
     if not fits:

@@ -12,7 +12,6 @@ from typing import Any
 import jax
 
 from research.base.configuration import is_shipped, option_name
-from research.base.file_status import exists
 from research.base.plain_text import clock
 from research.data import Dataset
 from research.data.privacy_units import UnitExamples
@@ -88,7 +87,7 @@ def print_result(folder: RunFolder, unit: str, start: int = 0) -> None:
 
 def print_next(path: Path) -> None:
     """Prints what to do with a trained model, and where the page of its run is."""
-    command = "sample" if exists(path / "tokenizer.json") else "evaluate"
+    command = "sample" if RunFolder(path).has("tokenizer") else "evaluate"
     print_summary(
         next=f"research {command} {shlex.quote(RunFolder(path).place)}",
         page=f"{path / 'index.html'} (for a browser)",

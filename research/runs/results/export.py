@@ -72,7 +72,7 @@ from research.runs.results.export_jax import (
 )
 from research.runs.results.export_own_module import OWN_STEPS, OwnWeights
 from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
-from research.runs.results.sample import has_tokenizer, read_tokenizer
+from research.runs.results.sample import read_tokenizer
 from research.runs.results.trained_model import TrainedModel
 from research.runs.storage.guarantee import protected_data
 from research.runs.storage.origin_list import ORIGINS, write_origins
@@ -171,7 +171,7 @@ def export(
             _exporting(destination, folder, f"{name} {kind}", guarantee, experiment)
         )
         if kind != "for JAX":
-            tokenizer = read_tokenizer(folder) if has_tokenizer(folder) else None
+            tokenizer = read_tokenizer(folder) if folder.has("tokenizer") else None
             if only_adapter:
                 export_adapter(model, experiment, tokenizer, destination, format == "huggingface")
             else:

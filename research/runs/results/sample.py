@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 from research.base import Tree
-from research.base.file_status import exists, is_file
+from research.base.file_status import is_file
 from research.base.paths import is_address
 from research.data import SubwordTokenizer, Tokenizer, tokenizer_from_json
 from research.data.texts.chat import ChatConfig
@@ -109,13 +109,8 @@ def read_tokenizer(folder: RunFolder) -> Tokenizer:
     return with_template(tokenizer, path, data.get("template_text", ""))
 
 
-def has_tokenizer(folder: RunFolder) -> bool:
-    """Returns whether a run has stored a tokenizer."""
-    return any(exists(folder.path / name) for name in ("tokenizer.json", "vocabulary.json"))
-
-
 def _stored_tokenizer(folder: RunFolder) -> Tokenizer:
-    if not has_tokenizer(folder):
+    if not folder.has("tokenizer"):
         raise UserError(
             f"{folder.path} was trained on {folder.read('data')['name']}, but only language models "
             "have a tokenizer: use the run of one"

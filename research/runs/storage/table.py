@@ -21,7 +21,6 @@ from research.base.file_status import exists, is_dir
 from research.base.paths import expand_home, is_address
 from research.errors import UserError
 from research.hosts.group.log import warn_of_failure
-from research.migrations import run_files
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.logged_run import LoggedRun, is_run, run_folders
@@ -136,8 +135,8 @@ class StoredRun(LoggedRun):
         super().__init__(folder, config, name)
         self.label = label
         self.origin = Parent.read(self.path)
-        self._step_content = read_json(self.path / "step.json")
         with self._checking_types():
+            self._step_content = folder.read("step", missing_ok=True)
             self.settings = settings_of(config)
             identity = identity_of_run(self.path) if self.has_begun else Identity.of(config, "", "")
             self.kind = identity.group
@@ -146,7 +145,7 @@ class StoredRun(LoggedRun):
             self.settings["history"] = _with_name_of_parent(identity.history, self.origin)
             self.seed = int(self.settings.get(SEED, 0))
             self.data = _data_of(self.path, config)
-            self._totals = total_parts(folder, self._step_content)
+            self._totals = total_parts(self._step_content)
             self.parameters = int(self._step_content.get("parameters", 0))
             """The number of trained and frozen parameters of one model (0: not stored)."""
 
@@ -352,16 +351,15 @@ Parts = list[tuple[int, int]]
 """An amount per step, each with the step from which it holds."""
 
 
-def total_parts(folder: RunFolder, content: dict[str, Any]) -> dict[str, Parts]:
+def total_parts(content: dict[str, Any]) -> dict[str, Parts]:
     """Returns the tokens or examples and the FLOPs of a step, and the bytes that a device sends, by
     the names of their totals. `content` is that of `step.json`."""
     if not content:
         return {}
     sent = [(int(part["from"]), int(part["bytes"])) for part in content["bytes_per_step"]]
-    if (units := content.get("units_from")) is None:
-        units = run_files.units_from(content, read_json(folder.path / "batch_sizes.json"))
+    units = [(int(step), int(count)) for step, count in content["units_from"]]
     flops = [(int(step), int(count)) for step, count in content.get("flops_from", ())]
-    return {content["unit"]: [(int(s), int(n)) for s, n in units], "flops": flops, BYTES: sent}
+    return {content["unit"]: units, "flops": flops, BYTES: sent}
 
 
 def with_totals(columns: dict[str, np.ndarray], parts: dict[str, Parts]) -> dict[str, np.ndarray]:
