@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 from research.base.file_status import exists
-from research.base.formats import has_unchecked_groups
 from research.data.privacy_units import MEMBERS, OTHER_SPLIT
 from research.data.schema import Schema
 from research.errors import UserError
@@ -72,17 +71,19 @@ def judge(
     Reasons of earlier steps stay, even if the run has continued with other settings. Raises
     UserError if `guarantee.json` is damaged.
     """
-    config, recorded = folder.read("config", missing_ok=True), recorded_violations(folder.path)
+    config = folder.read("config", missing_ok=True)
+    recorded = recorded_violations(folder)
     reasons = [reason for reason in recorded or () if reason not in OF_STEPS]
     reasons += [*(found or ()), *violations_of_settings(config)]
     # The origins say whether these still apply.
     reasons = [reason for reason in reasons if not awaits_declaration(reason)]
     origins = origins_of(folder) if origins is None else origins
     reasons += violations_of(origins, protected_data(folder))
-    if found is None and not _has_checked_data(folder, config, recorded):
-        reasons.append(NEVER_CHECKED)
-    elif found is None and recorded is None and not config.get("algorithm", {}).get("privacy"):
-        reasons.append(ONLY_SITES_KNOW)  # the server of sites that add their own noise
+    if found is None and recorded is None:
+        if not is_of_server(folder):  # the sites of a federation always prepare their records alone
+            reasons.append(NEVER_CHECKED)
+        elif not config.get("algorithm", {}).get("privacy"):
+            reasons.append(ONLY_SITES_KNOW)  # the sites add their own noise
     if _lacks_verdict_on_preparation(folder) and not any(map(is_of_data, reasons)):
         reasons.append(UNPREPARED)
     if is_best:
@@ -192,15 +193,6 @@ def _lacks_verdict_on_preparation(folder: RunFolder) -> bool:
     """Returns whether a run has had unprepared data, on which no complete verdict is recorded."""
     is_complete = "chosen_steps" in recorded_guarantee(folder.path)
     return not is_complete and was_unprepared(folder.retired_at(0))
-
-
-def _has_checked_data(
-    folder: RunFolder, config: Mapping[str, Any], recorded: list[str] | None
-) -> bool:
-    if recorded is None:  # the sites of a federation always prepare their records alone
-        return is_of_server(folder)
-    is_old_cycle = has_unchecked_groups(config, folder.format)
-    return bool(recorded) or not is_old_cycle or "chosen_steps" in recorded_guarantee(folder.path)
 
 
 def warning_for(violations: Sequence[str]) -> str:

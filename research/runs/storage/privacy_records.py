@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from research.base.file_status import exists
+from research.base.formats import has_unchecked_groups
 from research.data.dataset import OF_SITES
 from research.errors import UserError
 from research.privacy.accounting import MAYBE_STOPPED_EARLY
@@ -96,7 +97,12 @@ def recorded_guarantee(path: Path) -> dict[str, Any]:
     return dict(content)
 
 
-def recorded_violations(path: Path) -> list[str] | None:
-    """Returns why the ε of the run in `path` does not hold, or None if the run has no record."""
-    content = recorded_guarantee(path)
-    return [str(reason) for reason in content["violations"]] if content else None
+def recorded_violations(folder: RunFolder) -> list[str] | None:
+    """Returns why the ε of a run does not hold, or None if no record shows a check of its data."""
+    content = recorded_guarantee(folder.path)
+    if not content:
+        return None
+    is_early_pass = not content["violations"] and "chosen_steps" not in content
+    if is_early_pass and has_unchecked_groups(folder.read("config", True), folder.format):
+        return None
+    return [str(reason) for reason in content["violations"]]
