@@ -361,6 +361,11 @@ def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
     assert main(["federate", "verify", str(site)]) == 0
     first, *others = capsys.readouterr().out.splitlines()
     assert first.endswith(f"this experiment and the code of release {release}.")
+    if FORMATS[release] < 4:  # these did not say what no owner can check
+        others.remove(
+            "These rest on the server's word: that the model follows from the updates; which code "
+            "the server ran; what other sites have sent."
+        )
     assert others == expected["verdict"][1:]
     logits = load_model(site)(np.eye(2, dtype=np.float32))
     assert logits == pytest.approx(np.array(expected["logits"]), **CLOSE)

@@ -245,8 +245,7 @@ def check_statements(
         check_file_of_model(folder.path / MODEL, receipt)
     if folder.owner != SERVER:
         lines += _check_own_files(folder)
-    if "buffers" in receipt:  # scripts compare the lines of earlier receipts
-        lines.append(on_the_servers_word(folder, receipt))
+    lines.append(on_the_servers_word(folder, receipt))
     if folder.owner != SERVER and privacy is None:
         lines.append(_compare_with_sent(folder, receipt, sent))
     return lines
