@@ -21,9 +21,9 @@ class Retired(NamedTuple):
     """The first format of run folders that has the setting."""
     is_in: Callable[[Json], bool]
     """Whether a record is of a class that had the setting, or of a user's subclass."""
-    matters: Callable[[Json, Json], object]
-    """`matters(config, record)`: whether today's behavior may be another one for this run."""
     today: str
+    matters: Callable[[Json, Json], object] = lambda config, record: True
+    """Whether today's behavior may be another one for a run with this config and record."""
     changes: Literal["steps", "optimizer", "algorithm", "examples"] = "steps"
     """The part that may differ: only the next steps, the layout of a state, or the examples."""
 
@@ -133,10 +133,6 @@ def _has_no_schema(record: Json) -> bool:
 # Runs for which a behavior matters ----------------------------------------------------------------
 
 
-def _always(config: Json, record: Json) -> bool:
-    return True
-
-
 def _has_own_model(config: Json) -> bool:
     kind = config["model"]["type"]
     return ":" in kind or not kind.endswith(("Config", "HuggingFace"))
@@ -193,7 +189,6 @@ RETIRED = (
         old_value=True,
         first_format=13,
         is_in=_has_no_schema,
-        matters=_always,
         today="the values in tables and images are read as in a new run",
     ),
     Retired(
@@ -228,7 +223,6 @@ RETIRED = (
         old_value=False,
         first_format=6,
         is_in=lambda record: record["type"] == "TokensConfig" or "join_files" in record,
-        matters=_always,
         today="short files of tokens are joined",
         changes="examples",
     ),
@@ -237,7 +231,6 @@ RETIRED = (
         old_value="numpy-2.5",
         first_format=7,
         is_in=_is_dirichlet,
-        matters=_always,
         today="Dirichlet clients no longer depend on NumPy's version",
         changes="examples",
     ),
@@ -255,7 +248,6 @@ RETIRED = (
         old_value="arrays",
         first_format=7,
         is_in=_is_lamb,
-        matters=_always,
         today="LAMB has a trust ratio for each stacked layer",
     ),
     Retired(

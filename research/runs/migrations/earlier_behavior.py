@@ -5,7 +5,6 @@ from research.base import formats
 from research.base.risks import refuse_unless_accepted
 from research.experiment import Experiment
 from research.hosts.group.log import log
-from research.run_folder.migrations.wandb_ids import keep_name_as_id
 from research.run_folder.storage.folder import RunFolder
 
 
@@ -25,6 +24,13 @@ def take_over(folder: RunFolder, saved: Experiment, step: int) -> None:
         keep_name_as_id(folder)
 
 
+def keep_name_as_id(folder: RunFolder) -> None:
+    """Lets a run keep the folder's name as its id at Weights & Biases, if the client accepts it."""
+    name = folder.path.name
+    if name and name == name.strip() and {*name}.isdisjoint(":;,#?/'"):
+        folder.write("wandb", {"id": name})
+
+
 def check_server_state(folder: RunFolder, saved: Experiment) -> None:
     """Raises UserError before a run continues from a server state that an early version spoiled."""
     algorithm = saved.algorithm
@@ -32,7 +38,7 @@ def check_server_state(folder: RunFolder, saved: Experiment) -> None:
         folder.format <= formats.UNNUMBERED
         and isinstance(algorithm, Scaffold | FedDyn)
         and algorithm.weighting == "examples"
-        and algorithm.clients_per_round < folder.read("data").get("clients", 0)
+        and algorithm.clients_per_round < folder.read("data")["clients"]
     ):
         cause = (
             "an earlier version computed this run's server state wrongly if its clients have "

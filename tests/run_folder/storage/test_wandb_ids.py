@@ -2,9 +2,9 @@
 
 import pytest
 
-from research.run_folder.migrations.wandb_ids import keep_name_as_id
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.metrics import wandb_id
+from research.runs.migrations.earlier_behavior import keep_name_as_id
 from research.runs.train import resume
 from tests.releases.stored import edit, unpack, use_one_device, with_run
 

@@ -390,9 +390,6 @@ def remove_records_after(path: Path, step: int) -> list[Record]:
     return kept
 
 
-RESERVED = ":;,#?/'"
-"""Characters that the client refuses in an id."""
-
 NAME_LENGTH = 47
 """Characters of the folder's name in an id. With the run's identifier, it has at most 64."""
 
