@@ -131,6 +131,19 @@ def test_unequal_clients_side_by_side_compute_each_local_step_once():
     assert_close(result, np.average([first_loss, short_loss, second_loss], weights=[8, 5, 8]))
 
 
+def test_clients_side_by_side_run_short_copies_of_the_step_after_their_loop():
+    def function(w, x):
+        return with_loss(w, jnp.sort(x, axis=0))  # so that each size needs a copy
+
+    clients = {0: BATCHES[0, :17], 1: BATCHES[1, :1], 2: BATCHES[2, :11], 3: [], 4: BATCHES[3]}
+    algorithm = FedAvg(clients_per_round=5, schedule="vmap")
+    step, state, value = trained(function, lambda: W, algorithm, [clients])
+    del clients[3]
+    expected, losses = by_hand(jax.jit(function), W, clients)
+    sizes = [8, 8, 1, 1, 8, 3, 8, 8, 8, 8]
+    assert_close((step.unreplicate(state), value), (expected, np.average(losses, weights=sizes)))
+
+
 def test_a_step_with_a_fixed_batch_size_refuses_a_short_batch():
     function, create = plain_step()
     with pytest.raises(UserError, match="fails for a last batch of 3 examples.*multiple of 8"):

@@ -149,6 +149,14 @@ ChangeGradient = Callable[[Tree, Tree], Tree]
 """`change_gradient(gradient, parameters)`: the gradient that a local step uses instead."""
 
 
+class LastStep(NamedTuple):
+    """A client's last step, if the loop over its other steps is faster without it."""
+
+    is_apart: jax.Array  # [] bool: whether this client needs it
+    training: "ClientTraining"
+    in_loop: "ClientTraining"
+
+
 class ClientTraining(Protocol):
     """How a client takes local steps: by a run's step, or by a user's own step."""
 
@@ -175,6 +183,9 @@ class ClientTraining(Protocol):
 
     def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
         """Returns only these metrics."""
+
+    def last_step(self, client: "Client") -> LastStep | None:
+        """Returns the step that follows the loop over the batches of a `client`, if any."""
 
 
 class LocalTraining(NamedTuple):
@@ -212,6 +223,9 @@ class LocalTraining(NamedTuple):
 
     def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
         return self.model.gradients(parameters, buffers, batch, key)[1]
+
+    def last_step(self, client: "Client") -> None:
+        return None
 
     def _learning_rate_factor_after(self, gradient: Tree) -> jax.Array:
         """Returns `learning_rate_factor`, made to depend on the whole `gradient`.
@@ -309,15 +323,15 @@ class Client(NamedTuple):
         change_gradient: ChangeGradient | None = None,
         frozen: Tree = (),
         steps: jax.Array | int | None = None,
-        batch_index: Callable[[jax.Array], jax.Array] = lambda i: i,
+        batch_index: Callable[[jax.Array], jax.Array] | None = None,
     ) -> LocalResult:
         """Trains from `parameters` for K steps (or `steps`) with the local optimizer:
 
             g ← change_gradient(∇ℓ(w; batch i), w)        i = 0, ..., K - 1
             w ← w + optimizer(g)                          SGD: w - η·g
 
-        The optimizer starts with a new state. Step i uses batch `batch_index(i)`. `parameters` may
-        be a part of the model's parameters, if the other part is `frozen`.
+        The optimizer starts with a new state. Step i uses batch i, or `batch_index(i)`.
+        `parameters` may be a part of the model's parameters, if the other part is `frozen`.
         """
 
         def change(gradient: Tree, weights: Tree) -> Tree:
@@ -326,19 +340,28 @@ class Client(NamedTuple):
 
         is_plain = change_gradient is None and not jax.tree.leaves(frozen)
 
-        def step(i: jax.Array, state: tuple[Tree, Tree, Tree, Sums]) -> Any:
+        def step(training: ClientTraining, i: jax.Array, state: tuple[Tree, ...]) -> Any:
             trained, buffers, optimizer_state, metrics = state
             before = TrainState(i, join(trained, frozen), buffers, optimizer_state)
-            batch = self.batches.at(batch_index(i))
+            batch = self.batches.at(batch_index(i) if batch_index else i)
             key = jax.random.fold_in(self.key, i)
-            after, sums = self.training.step(before, batch, key, None if is_plain else change)
+            after, sums = training.step(before, batch, key, None if is_plain else change)
             metrics = add_sums(metrics, sums)
             return select_like(trained, after.parameters), after.buffers, after.optimizer, metrics
 
         metrics = self.zero_metrics(join(parameters, frozen))
-        initial = (parameters, self.buffers, self.training.start(parameters), metrics)
+        state = (parameters, self.buffers, self.training.start(parameters), metrics)
         count = self.num_steps if steps is None else steps
-        trained, buffers, _, metrics = self.loop(count, self.max_steps, step, initial)
+        is_in_order = steps is None and batch_index is None
+        last = self.training.last_step(self) if is_in_order else None
+        if last is None:
+            state = self.loop(count, self.max_steps, partial(step, self.training), state)
+        else:
+            count -= last.is_apart
+            state = self.loop(count, self.max_steps, partial(step, last.in_loop), state)
+            last_step = partial(step, last.training, count)
+            state = jax.lax.cond(last.is_apart, last_step, lambda same: same, state)
+        trained, buffers, _, metrics = state
         return LocalResult(trained, buffers, metrics)
 
     def full_gradient(self, parameters: Tree) -> Tree:

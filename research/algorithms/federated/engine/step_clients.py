@@ -1,22 +1,25 @@
 """A user's step as the local training of a client, and as the server's model in a `Round`."""
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from functools import cached_property
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn, Self
 
 import jax
 import jax.numpy as jnp
 
 from research.algorithms.federated.engine.method import (
     ChangeGradient,
+    Client,
     Largest,
+    LastStep,
 )
 from research.algorithms.federated.engine.parts import fill
 from research.algorithms.federated.engine.round import (
     FederatedState,
     Round,
 )
-from research.algorithms.federated.engine.step_shapes import Ways
+from research.algorithms.federated.engine.step_shapes import WAY, Ways
 from research.algorithms.proven_update import ProvenUpdate, with_schedules_at
 from research.base import Tree
 from research.communication.collective import DEVICE
@@ -114,6 +117,7 @@ class _TrainingOfStep:
         shared: list[Tree],
         ways: Ways,
     ):
+        self._round = round_
         self._model = round_.single
         self._local = local = round_.single.local
         self._visit = visit
@@ -152,6 +156,23 @@ class _TrainingOfStep:
         after, outputs = self._ways.run(local, on_batch, batch, runs_all=self.is_split)
         sums = self._model.sums_of(outputs, rows=jnp.sum(~batch["padding"]))
         return TrainState(before.step + 1, *(part.of(after) for part in parts)), sums
+
+    def last_step(self, client: Client) -> LastStep | None:
+        """Clients side by side compute all ways in each turn of their loop. But in a single epoch,
+        only the last batch can need a short copy of the step, so these copies run once."""
+        rows = self._local.rows
+        whole, short = self._ways.split(rows)
+        has_one_epoch = self._round.algorithm.local_work(rows).epochs == 1
+        gains = self._round.width > 1 and not self.is_split
+        if not (whole.ways and short.ways and has_one_epoch and gains):
+            return None
+        way = client.batches.at(client.num_steps - 1)[WAY][0, 0]
+        return LastStep(way >= short.first, self._with_ways(short), self._with_ways(whole))
+
+    def _with_ways(self, ways: Ways) -> Self:
+        training = copy(self)
+        training._ways = ways
+        return training
 
     def _in_round(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
         """As in a run, a schedule counts rounds."""

@@ -202,9 +202,18 @@ class Ways:
     """The ways in which a program takes batches."""
 
     ways: tuple[Way, ...] = ()
+    """Those with the most rows come first."""
+    first: int = 0
+    """The number by which batches name the first one."""
 
     def with_more(self, ways: Sequence[Way]) -> "Ways":
-        return Ways(tuple(dict.fromkeys([*self.ways, *ways])))
+        distinct = dict.fromkeys([*self.ways, *ways])
+        return Ways(tuple(sorted(distinct, key=lambda way: -way.rows)))
+
+    def split(self, rows: int) -> tuple["Ways", "Ways"]:
+        """Returns the ways with so many `rows`, and the shorter ones."""
+        count = sum(way.rows == rows for way in self.ways)
+        return Ways(self.ways[:count]), Ways(self.ways[count:], first=count)
 
     def entries(self, routes: Sequence[Route], counts: Sequence[int]) -> Batch:
         """Returns the entry `WAY` of some examples, of which so many in a row take each route."""
@@ -232,7 +241,7 @@ class Ways:
         branches = [partial(by_way, way) for way in self.ways]
         if len(branches) == 1:
             return branches[0]()
-        index = batch[WAY][0, 0]
+        index = batch[WAY][0, 0] - self.first
         if runs_all:
             return jax.tree.map(partial(jax.lax.select_n, index), *(each() for each in branches))
         return jax.lax.switch(index, branches)
