@@ -64,7 +64,7 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
     """
     if isinstance(federated(experiment).partition, Automatic):  # the sites are named clients
         experiment = experiment.replace({"algorithm.partition": Natural()})
-    algorithm = federated(experiment)
+    algorithm = federated(experiment).for_clients(sites)
     data = experiment.data
     if has_first_round(experiment):
         data = for_first_round(experiment, sites)

@@ -82,7 +82,7 @@ def _prepare(parser: Parser, rest: list[str]) -> None:
 
     experiment = load_config(options.config, fields, parser.prog)
     if not options.plain_updates:
-        experiment = with_secure_sum(experiment)
+        experiment = with_secure_sum(experiment, len(options.sites))
     requests = [read_request(file) for file in options.requests]
     violations = []
     if len(options.sites) >= MIN_SITES:  # `prepare` refuses fewer

@@ -17,6 +17,7 @@ from research.algorithms import FedAvg, FedAvgDPSGD, Scaffold
 from research.algorithms.federated.engine.base import ClientPrivacy
 from research.data import Natural
 from research.deployment.federation.at_site.join import UPDATES, Site
+from research.deployment.federation.deployable import deployable
 from research.deployment.federation.secure_sums import (
     from_wide_integers,
     to_wide_integers,
@@ -48,6 +49,13 @@ ACCEPT = "--run.accept simulated-privacy"
 def test_a_secure_sum_is_added_where_it_can_work(settings, chain):
     algorithm = FedAvg(**{"clients_per_round": 3} | settings)
     assert with_secure_sum(Experiment(algorithm=algorithm)).algorithm.aggregate == chain
+
+
+@pytest.mark.parametrize(("sites", "chain"), [(2, ()), (5, (WIDE,))])
+def test_the_default_round_has_all_of_a_few_sites(sites, chain, tables):
+    experiment = experiment_of(tables).replace({"algorithm": FedAvg()})
+    algorithm = deployable(with_secure_sum(experiment, sites), sites).algorithm
+    assert (algorithm.clients_per_round, algorithm.aggregate) == (sites, chain)
 
 
 @pytest.mark.parametrize("sites", [3, 4, 100])
