@@ -41,8 +41,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)  # under `nohup`, runs would ignore it too
 
-from collections.abc import Generator
-
 import hypothesis
 import jax
 from hypothesis.internal.conjecture import providers
@@ -55,8 +53,6 @@ from research.hosts.system.cpu import create_virtual_devices
 from research.models.wrapping import concrete_values
 from research.parallel.spmd.compilation import optimizations
 from research.parallel.weight_rules import hooks
-from research.runs import opening
-from research.runs.preparation import privacy_guarantee
 from research.runs.storage.metric_names import metric
 
 ROOT = Path(__file__).parents[1]
@@ -142,29 +138,6 @@ def config(tmp_path: Path) -> Path:
     path = tmp_path / "tiny.py"
     path.write_text(CONFIG.format(text=str(ROOT / "LICENSE")))
     return path
-
-
-SIMULATING = (TESTS / "simulated_privacy.txt").read_text().splitlines()
-WITH_REAL_DATA = (
-    "test_chat_records.py",
-    "test_configs.py",
-    "test_documentation.py",
-    "test_examples.py",
-    "test_held_out.py",
-)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Lets the listed files train with an ε that does not hold, also in their shared fixtures. The
-    tiny data of most tests repeat examples and hide scales under noise, which a run refuses."""
-    with pytest.MonkeyPatch.context() as patch:
-        if item.path.name not in WITH_REAL_DATA:
-            for check in ("check_held_out_copies", "check_private_estimates"):
-                patch.setattr(opening, check, lambda setup: None)
-        if any(item.path == TESTS / name for name in SIMULATING):
-            patch.setattr(privacy_guarantee, "refuse_unless_accepted", lambda *_: None)
-        return (yield)
 
 
 @pytest.fixture
