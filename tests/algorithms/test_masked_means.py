@@ -153,8 +153,8 @@ def test_a_loss_without_a_count_is_evaluated_at_once_or_refused(monkeypatch):
     def root(w, batch):
         return jnp.sqrt(jnp.mean((w * batch[0]) ** 2))
 
-    settings = {"batch": 3, "validation": (X, MASK)}
-    close(stepper_of(root, **settings).evaluate()["loss"], root(W, (X, MASK)))
+    settings = {"batch": 3, "validation": (X + 1, MASK)}
+    close(stepper_of(root, **settings).evaluate()["loss"], root(W, (X + 1, MASK)))
     monkeypatch.setattr("research.algorithms.training.EVALUATION_BYTES", 1)
     with pytest.raises(UserError, match="8 validation examples do not fit .* has_count=True"):
         stepper_of(root, **settings)

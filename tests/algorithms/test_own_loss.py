@@ -137,7 +137,8 @@ def test_a_short_last_batch_weighs_its_examples_equally():
 
 def test_dp_sgd_states_an_epsilon_only_for_its_own_batches(capsys):
     algorithm = DPSGD(noise_multiplier=4.0, clip_norm=0.5, microbatch=4, seed=0)
-    drawn, given = (Stepper(experiment_of(algorithm=algorithm, steps=2)) for _ in range(2))
+    experiment = experiment_of(algorithm=algorithm, steps=2, accept="simulated-privacy")
+    drawn, given = Stepper(experiment), Stepper(experiment)
     first = given.state
     assert drawn.step()["epsilon"] > 0
     assert "epsilon" not in given.step((X[:5], Y[:5]))
@@ -380,6 +381,7 @@ def test_private_training_clips_the_mean_gradient_of_each_person():
     private = DPSGD(noise_multiplier=4.0, clip_norm=0.1, examples_per_unit=3, microbatch=4, seed=0)
     settings = {"persons": persons, "algorithm": private, "batch": 4, "steps": 1}
     settings["independent_examples"] = True  # or a person's examples would repeat to fill 3 rows
+    settings["accept"] = "simulated-privacy"
     # Both have the same noise, and the second one has no gradient.
     stepper, only_noise = (Stepper(experiment_of(examples=(x, Y), **settings)) for x in (X, 0 * X))
     stepper.step()

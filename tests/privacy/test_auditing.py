@@ -91,7 +91,9 @@ def test_memorized_canaries_are_detected_and_noise_hides_them(
 
     private = DPSGD(canaries=200, epsilon=4.0, delta=1e-4, seed=3)
     run = replace(EXPERIMENT.run, steps=100, directory=str(tmp_path / "private"))
-    result = evaluate(train(replace(EXPERIMENT, algorithm=private, run=run)))
+    result = evaluate(
+        train(replace(EXPERIMENT, algorithm=private, run=run), accept="simulated-privacy")
+    )
     assert 3.8 < result["epsilon"] <= 4
     assert result["epsilon_at_least"] < 1
     printed = capsys.readouterr().out

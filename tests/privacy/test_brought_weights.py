@@ -204,7 +204,7 @@ def in_own_folder(tmp_path, monkeypatch):
 
 
 def test_given_arrays_need_a_declaration_which_can_come_later(capsys):
-    run = Stepper(of_loss(TRAINED), algorithm=PRIVATE).save()
+    run = Stepper(of_loss(TRAINED), algorithm=PRIVATE, accept="simulated-privacy").save()
     [reason] = stored(run)
     assert "`from_loss` got as `parameters`" in reason and "--run.public-weights True" in reason
     assert f"ε may not hold, because {reason}\n" in capsys.readouterr().err

@@ -176,7 +176,8 @@ def test_each_fix_makes_epsilon_hold(tmp_path):
 
 def test_a_run_with_unprepared_clients_never_gets_a_verdict_from_todays_data(tmp_path):
     with without_preparation():
-        path = train(experiment_of(*table(tmp_path, range(5)), CLIENTS, tmp_path / "run"))
+        experiment = experiment_of(*table(tmp_path, range(5)), CLIENTS, tmp_path / "run")
+        path = train(experiment, accept="simulated-privacy")
     edit(path / "format.json", lambda content: content.update(format=4))
     for name in ("guarantee.json", "origins.json", "schema.json"):  # as in an early release
         (path / name).unlink()

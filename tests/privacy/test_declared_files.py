@@ -103,17 +103,18 @@ def test_each_file_of_an_export_says_what_it_holds(run, tmp_path):
 def test_an_exported_file_without_an_origin_is_named(run, tmp_path, monkeypatch):
     monkeypatch.delitem(settings.EXPORTED_FILES, "schema.json")
     (tmp_path / "README.md").touch()  # the user's own
-    [doubt] = read_json(research.export(run, tmp_path) / "guarantee.json")["violations"]
+    exported = research.export(run, tmp_path, accept="simulated-privacy")
+    [doubt] = read_json(exported / "guarantee.json")["violations"]
     assert doubt.endswith("stayed out of the exported file `schema.json`")
 
 
 def test_an_exported_function_brings_its_arrays_along(run, tmp_path, capsys):
-    def verdict(function, name="first"):
-        folder = research.export(run, tmp_path / name, function=function)
+    def verdict(function, name="first", accept=()):
+        folder = research.export(run, tmp_path / name, function=function, accept=accept)
         return read_json(folder / "guarantee.json")
 
     assert verdict(lambda module, x: module(2 * x))["holds"]
-    [doubt] = verdict(lambda module, x: module(x - MEAN))["violations"]
+    [doubt] = verdict(lambda module, x: module(x - MEAN), accept="simulated-privacy")["violations"]
     assert "the array `MEAN` in the exported function" in doubt
     assert f"ε may not hold, because {doubt}" in capsys.readouterr().err
     research.resume(run, public_weights=True)

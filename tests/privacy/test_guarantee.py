@@ -63,7 +63,7 @@ OWN = {"scaling": "client", "inputs": ("cost",), "classes": ("0", "1")}
 
 def arrays(folder, more, dtype=np.float32, label=0, **settings):
     x, y = X.astype(dtype), np.append(label, Y[1:])
-    settings = {"validation": (x[1:9], y[1:9]), "classes": 2} | settings
+    settings = {"validation": (x[9:17] + 1, y[9:17]), "classes": 2} | settings
     return ArraysConfig((x[1 - more :], y[1 - more :]), batch=8, **settings)
 
 
@@ -183,15 +183,15 @@ def test_every_private_algorithm_knows_its_violations(tmp_path, capsys):
     assert f"ε does not hold, because {SCALING.reason}" in capsys.readouterr().err
 
 
-def private_run(data, folder, **settings):
-    run = RunConfig(steps=1, directory=str(folder / "run"), tensorboard=False)
+def private_run(data, folder, accept=(), **settings):
+    run = RunConfig(steps=1, directory=str(folder / "run"), tensorboard=False, accept=accept)
     algorithm = DPSGD(noise_multiplier=5.0, **settings)
     return train(Experiment(model=LinearConfig(), data=data, algorithm=algorithm, run=run))
 
 
 @without_preparation()  # so that the classes come from the records
 def test_the_warning_accompanies_epsilon_everywhere(tmp_path, capsys):
-    path = private_run(arrays(tmp_path, 1, classes=None), tmp_path)
+    path = private_run(arrays(tmp_path, 1, classes=None), tmp_path, accept="simulated-privacy")
     warning = f"ε does not hold, because {CLASSES.reason}"
     out, err = capsys.readouterr()
     assert err.count(warning) == 2 and out.count("does not hold") == 2  # at the start and the end
@@ -231,7 +231,8 @@ def as_of_version_0_5(path):
 
 
 def exported(path, step=None):
-    return verdict(export(path, tempfile.mkdtemp(dir=path.parent), step=step))
+    folder = tempfile.mkdtemp(dir=path.parent)
+    return verdict(export(path, folder, step=step, accept="simulated-privacy"))
 
 
 @pytest.mark.slow_cases("seed")
@@ -241,7 +242,7 @@ def exported(path, step=None):
     ids=["seed", "canaries"],
 )
 def test_epsilon_does_not_hold_with_a_public_seed_or_canaries(settings, reason, tmp_path, capsys):
-    path = private_run(arrays(tmp_path, 1), tmp_path, **settings)
+    path = private_run(arrays(tmp_path, 1), tmp_path, accept="simulated-privacy", **settings)
     assert (verdict(path)["holds"], verdict(path)["violations"]) == (False, [reason])
     fix = f"{reason}: in a new run, leave out --algorithm.{min(settings)}"
     assert fix in capsys.readouterr().err
@@ -290,7 +291,8 @@ def test_epsilon_does_not_hold_for_a_step_that_held_out_records_chose(tmp_path, 
     run = RunConfig(str(tmp_path / "run"), 3, evaluate_every=1, keep_best="loss", tensorboard=False)
     data, algorithm = table(tmp_path, 1, **NAMED), DPSGD(noise_multiplier=5.0)
     parts = {"optimizer": SGD(learning_rate=0.0), "run": run, "callbacks": (stop_early,)}
-    path = train(Experiment(model=LinearConfig(), data=data, algorithm=algorithm, **parts))
+    experiment = Experiment(model=LinearConfig(), data=data, algorithm=algorithm, **parts)
+    path = train(experiment, accept="weak-estimates")
     assert "per example, which does not hold" in capsys.readouterr().out
     assert (verdict(path)["step"], verdict(path)["violations"]) == (2, [accounting.STOPPED_EARLY])
     assert exported(path).items() <= verdict(path).items()

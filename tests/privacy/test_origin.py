@@ -82,7 +82,7 @@ def test_an_epsilon_for_rows_is_none_for_persons(tmp_path):
     parent = research.train(PRIVATE, data=CSVConfig("a.csv", schema="schema.json", batch=8))
     with pytest.raises(UserError, match="changed since"):
         research.resume(parent, steps=2, person="patient")
-    run = research.branch(parent, steps=2, person="patient")
+    run = research.branch(parent, steps=2, person="patient", accept="simulated-privacy")
     assert (stored(parent), stored(run)) == ([], [OTHER_UNIT])
     for each, is_void in ((parent, False), (run, True)):
         for metrics in (["epsilon"], ["loss"], None):
@@ -101,7 +101,7 @@ def test_a_branch_with_new_persons_is_told_to_begin_again(tmp_path, capsys):
     (tmp_path / "a.csv").write_text("\n".join(["patient,x,ill", *rows]))
     parent = research.train(PRIVATE, data=CSVConfig("a.csv", target="ill", inputs=("x",), batch=8))
     capsys.readouterr()
-    research.branch(parent, steps=2, person="patient")
+    research.branch(parent, steps=2, person="patient", accept="simulated-privacy")
     warning = capsys.readouterr().err
     assert "estimates in the schema were made for another unit" in warning
     assert "in a new run, protect this unit from the first step" in warning
@@ -136,7 +136,9 @@ def test_steppers_remember_every_ancestor():
     stepper = Stepper(PLAIN, data=OTHER, initialize_from=seen)
     shutil.rmtree(seen)
     between = Stepper(other := stepper.save()).save()
-    private = Stepper(PRIVATE, initialize_from=between, public_weights=True)
+    private = Stepper(
+        PRIVATE, initialize_from=between, public_weights=True, accept="simulated-privacy"
+    )
     assert private.step()["epsilon_holds"] == 0
     run = private.save()
     assert stored(run) == [SEEN_BY_PARENT]
@@ -279,14 +281,17 @@ def test_only_files_that_an_ancestor_has_read_and_a_run_trains_on_break_epsilon(
 def test_a_private_export_has_no_digest_of_records():
     run = Stepper(PRIVATE, initialize_from=Stepper(PLAIN).save()).save()
     [digests] = [origin.data for origin in origins_of(RunFolder(run)) if origin.data]
-    published = "".join(file.read_text() for file in research.export(run, "model").glob("*.json"))
+    exported = research.export(run, "model", accept="simulated-privacy")
+    published = "".join(file.read_text() for file in exported.glob("*.json"))
     assert SEEN_BY_PARENT in published and not any(each in published for each in digests)
 
 
 def test_a_branch_does_not_extend_a_declaration_to_the_data_of_its_parent():
     part = replace(PLAIN.data, train=(X[:100], Y[:100]))
     parent = Stepper(PLAIN, data=part, steps=2, public_weights=True).save()
-    run = research.branch(parent, data=PLAIN.data, algorithm=PRIVATE.algorithm, steps=1)
+    run = research.branch(
+        parent, data=PLAIN.data, algorithm=PRIVATE.algorithm, steps=1, accept="simulated-privacy"
+    )
     assert stored(run) == [UNKNOWN_WEIGHTS]
 
 
@@ -338,7 +343,9 @@ def test_a_student_has_the_epsilon_of_its_labels_and_the_past_of_its_teacher():
     row, page = research.run_table(run).iloc[0], content_of(run.path / "index.html")
     assert [row["epsilon"], page["columns"]["epsilon"][-1]] == [expected, expected]
     assert "privacy_warning" not in row and not page["privacy_warning"]
-    assert stored(research.resume(run, steps=4, distillation=None)) == [TRUE_LABELS]
+    assert stored(research.resume(run, steps=4, distillation=None, accept="simulated-privacy")) == [
+        TRUE_LABELS
+    ]
     assert "not hold" in research.compare_runs([run], metrics=["epsilon"]).to_latex()
     assert TRUE_LABELS in content_of(run.path / "index.html")["privacy_warning"]
 

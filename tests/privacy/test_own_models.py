@@ -297,7 +297,9 @@ def test_steps_of_an_earlier_version_lose_their_verdict_if_a_collective_crossed_
 def test_steps_of_an_earlier_version_lose_their_verdict_if_ghost_clipping_guessed(tmp_path):
     research.train(experiment(Layout("flat time-major"), directory=str(tmp_path / "run")))
     guessed = as_of_an_earlier_version(tmp_path / "run", tmp_path / "guessed")
-    research.resume(guessed.path, {"algorithm.norm_method": "per_example"}, steps=2)
+    research.resume(
+        guessed.path, {"algorithm.norm_method": "per_example"}, steps=2, accept="simulated-privacy"
+    )
     assert judge(guessed) == (UNPROVEN_GHOST,)
 
 

@@ -30,6 +30,7 @@ from tests.deployment.federation.running import NAMES, Federation
 
 NOISE, BATCH = 2.0, 16
 PRIVATE = DPSGD(noise_multiplier=NOISE)
+SIMULATED = ("simulated-privacy",)
 UNKNOWN = "stands for every reason about a thing of unknown origin"
 
 
@@ -80,7 +81,8 @@ def resume(run, experiment):
 def branch(run, experiment):
     def changed(saved):
         settings = {"algorithm": experiment.algorithm, "distillation": None}
-        declared = saved.replace(public_weights=experiment.run.public_weights)
+        stated = experiment.run
+        declared = saved.replace(public_weights=stated.public_weights, accept=stated.accept)
         return replace(declared, data=experiment.data, **settings)
 
     return research.branch(run, changed, steps=next_step(run))
@@ -115,7 +117,7 @@ def soft_labels(run, experiment):
 def votes(run, experiment):
     members = DeepEnsemble(members=2, member_data="disjoint")
     teacher = weights(run, experiment.replace(algorithm=members))
-    student = replace(on("other"), data=experiment.data)
+    student = replace(on("other"), data=experiment.data).replace(accept=experiment.run.accept)
     return research.train(student, distillation=PATE(os.fspath(teacher), 40.0))
 
 
@@ -141,7 +143,8 @@ def passed_on(table, route=None, algorithm=None):
     """Returns a run whose first weights saw a `table`. Only private runs see it again."""
     if route is None:
         return research.train(on(table, algorithm))
-    return route(passed_on(table, None, algorithm), on(table if algorithm else "other", algorithm))
+    experiment = on(table if algorithm else "other", algorithm).replace(accept=SIMULATED)
+    return route(passed_on(table, None, algorithm), experiment)
 
 
 def check(run, route, steps, violations):
@@ -189,7 +192,8 @@ def test_no_route_hides_training_without_noise(first, second):
         expected = {UNKNOWN} if is_unknown else expected
         if first is votes and not is_unknown:  # a private export names no data
             expected = {PRIVATE_PARENT} if second is export else {PRIVATE_PARENT, SEEN_BY_PARENT}
-        private = on("secret", PRIVATE).replace(public_weights=not is_unknown)
+        accept = SIMULATED if expected else ()
+        private = on("secret", PRIVATE).replace(public_weights=not is_unknown, accept=accept)
         run = second(passed_on(table, first), private)
         check(run, second, 1, expected)
 
@@ -208,6 +212,5 @@ def test_earlier_private_steps_are_counted_or_named(first, second):
             steps, expected = 1, {UNKNOWN}
         else:
             steps, expected = 1, expected | {PRIVATE_PARENT}
-    check(
-        second(passed_on("secret", first, PRIVATE), on("secret", PRIVATE)), second, steps, expected
-    )
+    private = on("secret", PRIVATE).replace(accept=SIMULATED if expected else ())
+    check(second(passed_on("secret", first, PRIVATE), private), second, steps, expected)

@@ -179,7 +179,9 @@ def test_other_kinds_of_text_need_an_origin_too(write, tmp_path):
 
 
 def test_the_log_and_the_export_name_the_declaration_that_settles_it(tmp_path, capsys):
-    run = research.train(PRIVATE, tokenizer="export", directory=tmp_path / "run")
+    run = research.train(
+        PRIVATE, tokenizer="export", directory=tmp_path / "run", accept="simulated-privacy"
+    )
     assert f"ε may not hold, because {UNKNOWN_TOKENIZER}" in capsys.readouterr().err
     assert "--run.public-tokenizer True" in UNKNOWN_TOKENIZER
     exported = research.export(run, tmp_path / "export")
@@ -194,7 +196,7 @@ def test_the_log_and_the_export_name_the_declaration_that_settles_it(tmp_path, c
 def test_an_export_does_not_pass_on_a_refuted_declaration(verdict, tmp_path):
     settings = {"source": "seen.txt", "tokenizer": "export", "public_tokenizer": True}
     run = research.Stepper(PRIVATE, **settings).save(tmp_path / "declared")
-    exported = research.export(run, tmp_path / "export")
+    exported = research.export(run, tmp_path / "export", accept="simulated-privacy")
     assert read_json(exported / "guarantee.json")["violations"] == [SEEN_BY_TOKENIZER]
     assert verdict(source="seen.txt", tokenizer=str(exported)) == [UNKNOWN_TOKENIZER]
 
