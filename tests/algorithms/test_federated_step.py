@@ -242,6 +242,11 @@ def with_stages(*stages):
         (FedAvg(min_clients=5), CLIENTS, "4 of these clients have examples, but a round needs 5"),
         (with_stages(Clip(1.0), SecureSum()), CLIENTS | {0: [], 1: []}, "a round needs 3"),
         (with_stages(Clip(1.0), SecureSum(groups=2)), CLIENTS, "groups of `aggregate` need all 10"),
+        (
+            with_stages(Clip(1.0), SecureSum(groups=2)),
+            {number: FIRST_BATCH if number < 7 else [] for number in range(10)},
+            "7 of these clients have examples, but each of the 2 secure sums needs 3.*give 8",
+        ),
         (Scaffold(IID(num_clients=4), 5), CLIENTS, "5 is not possible with 4 clients"),
         (FedAvg(), {0: FIRST_BATCH, 1: None}, "not like the batch of `init`"),
         (FedAvg(clients_per_round=1), {0: FIRST_BATCH[:, :3]}, "not like the batch of `init`"),

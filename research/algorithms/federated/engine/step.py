@@ -23,6 +23,7 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
+from research.aggregation import SecureSum
 from research.aggregation.secure import MIN_CLIENTS
 from research.algorithms.batching_step import BatchingStep
 from research.algorithms.federated.engine.aggregation import GROUPING, Aggregation
@@ -192,8 +193,25 @@ class FederatedStep(BatchingStep):
                 f"this round has {len(clients)} clients, but the groups of `aggregate` need all "
                 f"{cohort}: give so many, or the setting clients_per_round={len(clients)}"
             )
-        self._check_clients([*clients], [*map(size_of, clients.values())])
+        sizes = [*map(size_of, clients.values())]
+        self._check_secure_groups(sum(size > 0 for size in sizes))
+        self._check_clients([*clients], sizes)
         return self._round_of(usual, others, named, clients)
+
+    def _check_secure_groups(self, senders: int) -> None:
+        """Raises UserError if empty clients could leave a random group too small for its secure
+        sum, which would lose the updates of its other clients."""
+        cohort = self._algorithm.clients_per_round
+        for stage in getattr(self._algorithm, "aggregate", ()):
+            if not isinstance(stage, SecureSum):
+                continue
+            spare = cohort // stage.groups - MIN_CLIENTS  # in the smallest group
+            if senders < cohort - spare:
+                raise UserError(
+                    f"{senders} of these clients have examples, but each of the {stage.groups} "
+                    f"secure sums needs {MIN_CLIENTS}, and their groups are random: give "
+                    f"{cohort - spare} clients that have some, or use fewer groups"
+                )
 
     def _clients_in(self, given: Sequence[Tree], advice: str) -> dict[int, Batch]:
         """Returns the examples of each client, `given` a mapping for each argument of the batch."""
