@@ -50,7 +50,7 @@ class OwnBatches:
         batches = self._training.batches
         layout = self._training.layouts.at(step)
         if isinstance(batches, Cohorts):
-            rows = batches.of_given(self._clients(given, len(batches.clients)))
+            rows = batches.of_given(self._clients(given, batches.clients.names))
             check_short_batches(self._training, rows["examples"][rows["present"]])
         elif isinstance(batches, PoissonBatches):
             if self._training.data.units is not None:
@@ -94,16 +94,21 @@ class OwnBatches:
         parts = [self._examples(tree, "this batch", usual.shape[1]) for tree in trees]
         return jax.tree.map(lambda *arrays: np.stack(arrays), *parts)
 
-    def _clients(self, given: Tree, population: int) -> dict[int, Example]:
+    def _clients(self, given: Tree, names: tuple[str, ...]) -> dict[int, Example]:
+        """Returns the `given` clients that have examples, by their positions among the `names`.
+        These are the user's numbers, without the clients that the partition has left out."""
+        positions = {int(name): position for position, name in enumerate(names)}
         # A shorter list would not say whose states its clients have.
-        if isinstance(given, list) and len(given) == population:
+        if isinstance(given, list) and len(given) > max(positions):
             given = dict(enumerate(given))
-        if not isinstance(given, Mapping) or any(key not in range(population) for key in given):
-            found = f"a {type(given).__name__}"
-            if isinstance(given, Mapping):
-                found = f"the keys {listed([*map(repr, given)], 5)}"
-            raise UserError(
-                f"a round got {found}, but needs clients with numbers from 0 to {population - 1}: "
-                f"pass {{number: examples, ...}}, or a list with the examples of all {population}"
-            )
-        return {int(key): self._examples(tree, f"client {key}") for key, tree in given.items()}
+        found = f"a {type(given).__name__}"
+        if isinstance(given, Mapping):
+            clients = {key: self._examples(tree, f"client {key}") for key, tree in given.items()}
+            present = [key for key in clients if count(clients[key])]
+            if all(key in positions for key in present):
+                return {positions[key]: clients[key] for key in present}
+            found = f"the keys {listed([*map(repr, given)], 5)}"
+        raise UserError(
+            f"a round got {found}, but needs clients with the numbers {listed([*names], 5)}: pass "
+            "{number: examples, ...}, or a list with the examples of all clients"
+        )

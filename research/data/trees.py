@@ -106,11 +106,10 @@ def as_examples(tree: Tree, form: str, where: str, like: Example | None = None) 
         model = like["inputs"][name] if like else None
         arrays[name] = _checked_array(leaf, f"`{name}` of {where}", model)
     sizes = {len(array) for array in arrays.values()}
-    if len(sizes) != 1 or 0 in sizes:
+    if len(sizes) != 1:
         shapes = listed([f"{name} {[*array.shape]}" for name, array in arrays.items()], 5)
         raise UserError(
-            f"{where} has {shapes or 'no arrays'}: give all its arrays the same number of rows, "
-            "and at least one"
+            f"{where} has {shapes or 'no arrays'}: give all its arrays the same number of rows"
         )
     return {"inputs": arrays}
 
@@ -146,8 +145,10 @@ def as_tree(examples: Example, form: str) -> Tree:
     return structure.unflatten([examples["inputs"][name] for name in _names(structure)])
 
 
-def joined(parts: Sequence[Example]) -> Example:
-    """Returns the examples of all `parts`, one after another."""
+def joined(parts: Sequence[Example], where: str) -> Example:
+    """Returns the examples of all `parts`, one after another. Raises UserError for none."""
+    if not any(len(ArrayExamples(part)) for part in parts):
+        raise UserError(f"there are no examples in {where}: give arrays with at least one row")
     return jax.tree.map(lambda *arrays: np.concatenate(arrays), *parts)
 
 
@@ -189,13 +190,13 @@ class TreeData:
                 for n, tree in enumerate(trees)
             ]
             sizes = np.array([len(ArrayExamples(part)) for part in parts])
-            return InMemory.of({"examples": joined(parts), "sizes": sizes})
+            return InMemory.of({"examples": joined(parts, split), "sizes": sizes})
 
         examples = kept(train, "the data")
         sizes = examples.value["sizes"]
         held_out = None if validation is None else kept(validation, "`validation`")
         if central is not None:
-            copied = joined([as_examples(central, form, "`validation`", first)])
+            copied = joined([as_examples(central, form, "`validation`", first)], "`validation`")
             held_out = InMemory.of({"examples": copied})
         units = None if persons is None else _hashed(persons, sizes, has_clients)
         return cls(examples, held_out, has_clients, int(sizes.max()), units)

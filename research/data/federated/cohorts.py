@@ -226,7 +226,8 @@ class Cohorts:
         lengths = [len(ArrayExamples(examples)) for examples in given.values()]
         sizes = np.array(lengths + [0] * (self.cohort - len(given)))
         self._check_given(sizes, len(given))
-        examples = map_arrays(lambda *arrays: np.concatenate(arrays), *given.values())
+        parts = [*given.values()] or [read_rows(self.source, np.zeros(1, np.int64))]  # as padding
+        examples = map_arrays(lambda *arrays: np.concatenate(arrays), *parts)
         work = LocalWork(self.batch, self.epochs, self.steps)
         info, examples = given_round([*given], sizes, examples, work, self._examples)
         batch = examples | info
@@ -240,11 +241,11 @@ class Cohorts:
                 "these settings draw failures or stragglers, which your own clients would bypass: "
                 "leave them out, or call `step()` without clients"
             )
-        fewest = 1 if self._sampling == "poisson" else self.cohort
+        fewest = 0 if self._sampling == "poisson" else self.cohort
         if not fewest <= num_clients <= self.cohort:
             raise UserError(
-                f"this round has {num_clients} clients, but is compiled for {self.cohort}: give "
-                "that many, or state another clients_per_round="
+                f"this round has {num_clients} clients with examples, but is compiled for "
+                f"{self.cohort}: give that many, or state another clients_per_round="
             )
         used = np.minimum(sizes, self.steps * self.batch).reshape(self._devices, -1)
         largest = self.clients.sizes.max()

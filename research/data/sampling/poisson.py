@@ -96,8 +96,10 @@ class PoissonBatches:
                 f"this batch has {size} examples, but the private step has room for {self.count}: "
                 "give `from_loss` more examples, or a larger batch="
             )
+        if not size:  # as in a drawn sample, the first example is the padding
+            examples = read_rows(self.source, np.zeros(1, np.int64))
         position = self._positions(np.arange(self.count))
-        rows = map_arrays(lambda array: array[position % size], examples)
+        rows = map_arrays(lambda array: array[position % count(examples)], examples)
         return weighted(rows, (position < size).astype(np.float32))
 
     def _positions(self, rows: np.ndarray) -> np.ndarray:
