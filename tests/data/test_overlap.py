@@ -68,8 +68,9 @@ def test_passages_are_found_at_any_position(tmp_path, monkeypatch):
 def test_packed_conversations(tmp_path):
     write_tokenizer(ByteTokenizer(), tmp_path)
     rows = [{"prompt": "?", "completion": str(n % 98)} for n in range(100)]
-    (tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    data = research.ChatConfig(f"{tmp_path}/a.jsonl", str(tmp_path), batch=1).load()
+    for name, own in (("train", rows[:95]), ("validation", rows[95:])):
+        (tmp_path / f"{name}.jsonl").write_text("\n".join(map(json.dumps, own)))
+    data = research.ChatConfig(f"{tmp_path}/*.jsonl", str(tmp_path), batch=1).load()
     assert counts(data) == ["2 of 5 validation examples"]
 
 

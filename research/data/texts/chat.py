@@ -204,6 +204,12 @@ class ChatConfig:
             groups, held_out = self._split(_by_client(by_split["train"]), fraction)
         else:
             groups, held_out, hashes = self._split_units(by_split["train"], fraction, notes)
+        held_out, num_copies = _without_trained(held_out, groups)
+        if num_copies:
+            notes.append(
+                f"{num_copies:,} validation conversations are left out, because they repeat "
+                "training conversations"
+            )
         of_files = {split: _by_client(own) for split, own in by_split.items()}
         parts = [groups, of_files.get("validation", held_out), of_files.get("test", [])]
         sources = [*map(self._sequences, parts)]
@@ -242,6 +248,7 @@ class ChatConfig:
             notes=tuple(notes),
             units=units,
             account=account,
+            is_decontaminated=num_copies > 0,
         )
 
     def private_settings(self, has_clients: bool) -> dict[str, Any]:
@@ -435,6 +442,18 @@ def _notes_on(template: ChatTemplate, conversations: int) -> list[str]:
     if not template.end_tokens:
         notes.append(Public("the tokenizer has no end token, so `sample` needs --stop"))
     return notes
+
+
+def _without_trained(held_out: Groups, train: Groups) -> tuple[Groups, int]:
+    """Returns the held-out conversations that training lacks, and the number of the others.
+
+    No conversation changes its split, so a stored run keeps its training examples.
+    """
+    trained = {chat.content() for group in train for chat in group}
+    new = [[chat for chat in group if chat.content() not in trained] for group in held_out]
+    if not any(new):  # a new run is refused for its copies
+        return held_out, 0
+    return new, sum(map(len, held_out)) - sum(map(len, new))
 
 
 def _by_client(chats: list[Chat]) -> Groups:

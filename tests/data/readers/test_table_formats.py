@@ -15,8 +15,6 @@ import research
 from research.data.readers.read import read_chunks, read_table
 from research.data.readers.table import NumberFormat, ReadOptions
 from research.errors import UserError
-from research.runs import opening
-from research.runs.preparation.wrong_results import check_held_out_copies
 
 COLUMNS = {"rooms": [2, 3, 1], "price": [950.5, 1.125, -3e-7], "city": ["Bonn", "Köln", "Ürzig"]}
 FRAME = pd.DataFrame(COLUMNS, index=[7, 3, 5])
@@ -128,8 +126,7 @@ def test_types_of_parquet(tmp_path):
         read_table(path)
 
 
-def test_nothing_guesses_among_sheets_with_the_same_columns(tmp_path, monkeypatch):
-    monkeypatch.setattr(opening, "check_held_out_copies", check_held_out_copies)
+def test_nothing_guesses_among_sheets_with_the_same_columns(tmp_path):
     path, frame = tmp_path / "t.xlsx", pd.DataFrame({"x": np.sin(range(40)), "y": ["a", "b"] * 20})
 
     def save(**sheets):

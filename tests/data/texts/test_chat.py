@@ -83,6 +83,22 @@ def test_only_answers_count_and_none_is_lost(config: ChatConfig) -> None:
     assert len(data.train) < 40
 
 
+@pytest.mark.parametrize("unit", [None, "conversation"])
+def test_our_split_evaluates_no_copy_of_a_training_conversation(
+    unit: Any, config: ChatConfig
+) -> None:
+    numbers = [*range(54), 54, 55, 56, 0, 1, 2] if unit is None else [*range(60), *range(30)]
+    write(Path(config.source), [{"messages": conversation(number)} for number in numbers])
+    data = load_data(replace(config, pack=False, unit=unit))
+    trained, held_out = (
+        {source[index]["inputs"].tobytes() for index in range(len(source))}
+        for source in (data.train, data.validation)
+    )
+    assert held_out and not trained & held_out
+    assert len(trained | held_out) == len({*numbers})
+    assert "validation conversations are left out, because they repeat" in " ".join(data.notes)
+
+
 @pytest.mark.exhaustive
 def test_a_model_learns_the_answers(config: ChatConfig, tmp_path: Path) -> None:
     run = RunConfig(steps=30, directory=str(tmp_path / "run"), sample_tokens=0, tensorboard=False)
