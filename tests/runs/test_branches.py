@@ -39,7 +39,7 @@ from tests.runs.test_history import X, Y, files_of
 
 EXPERIMENT = Experiment(
     model=MLPConfig(widths=(4,)),
-    data=ArraysConfig(train=(X, Y), validation=(X, Y), batch=8, classes=2),
+    data=ArraysConfig(train=(X, Y), validation=(X + 1, Y), batch=8, classes=2),
     optimizer=research.AdamW(learning_rate=0.05),
     run=RunConfig(steps=6, log_every=1, keep_every=2, tensorboard=False),
 )
@@ -175,16 +175,20 @@ def test_a_private_branch_counts_the_steps_that_it_follows_from(capsys):
     assert "their further ε adds to this one" in capsys.readouterr().err
     assert column(run, "epsilon") == column(private, "epsilon") and not judge(RunFolder(run), 4)
     assert (run / "privacy.key").read_bytes() != (private / "privacy.key").read_bytes()
-    chosen = branch(private, {"algorithm.epsilon": 9.0}, step="best", steps=5)
+    chosen = branch(
+        private, {"algorithm.epsilon": 9.0}, step="best", steps=5, accept="simulated-privacy"
+    )
     assert judge(RunFolder(chosen)) == (CHOSEN_PARENT,)
 
 
 @pytest.mark.exhaustive
 def test_a_branch_is_private_only_on_data_that_its_parent_has_not_seen(parent):
-    same = branch(parent, step=4, algorithm=DPSGD(epsilon=3.0))
+    same = branch(parent, step=4, algorithm=DPSGD(epsilon=3.0), accept="simulated-privacy")
     assert judge(RunFolder(same)) == (SEEN_BY_PARENT,)
     data = ArraysConfig(train=(-X, Y), validation=(X, Y), batch=8, classes=2)
-    other = branch(parent, step=4, algorithm=DPSGD(epsilon=3.0), data=data)
+    other = branch(
+        parent, step=4, algorithm=DPSGD(epsilon=3.0), data=data, accept="simulated-privacy"
+    )
     assert "--run.public-weights True" in judge(RunFolder(other))[0]
     assert not judge(RunFolder(research.resume(other, public_weights=True)))
     assert column(other, "epsilon")[-1] == pytest.approx(3.0, rel=0.02)
@@ -305,7 +309,7 @@ def test_a_branch_keeps_its_place_in_a_stream():
     def examples():
         yield from zip(X, Y, strict=True)
 
-    data = ArraysConfig(train=examples, validation=(X, Y), batch=8, classes=2)
+    data = ArraysConfig(train=examples, validation=(X + 1, Y), batch=8, classes=2)
     run = research.train(EXPERIMENT, data=data, steps=4)
     same = branch(run, step=2, algorithm=DiLoCo(replicas=1, period=100))
     np.testing.assert_allclose(column(same), column(run), rtol=1e-5)  # another program

@@ -26,7 +26,7 @@ Y = (X[:, 0] > 0).astype(np.int32)
 def experiment_in(folder, **run):
     return Experiment(
         model=MLPConfig(widths=(4,), activation="relu"),
-        data=ArraysConfig(train=(X, Y), validation=(X, Y), batch=8),
+        data=ArraysConfig(train=(X, Y), validation=(X + 1, Y), batch=8),
         run=RunConfig(str(folder), **{"steps": 4, "log_every": 1, "tensorboard": False} | run),
     )
 

@@ -75,7 +75,7 @@ class Model:
 
 EXPERIMENT = Experiment(
     model=Model(),
-    data=ArraysConfig(train=(X, Y), validation=(X, Y), test=(X, Y), batch=8),
+    data=ArraysConfig(train=(X, Y), validation=(X + 1, Y), test=(X + 1, Y), batch=8),
     optimizer=SGD(learning_rate=RATE, momentum=0.0, schedule="constant", clip=None),
     mesh=MeshConfig(data=-1),
     run=RunConfig(steps=4, log_every=1, tensorboard=False),
@@ -126,7 +126,8 @@ CLIENTS = {"partition": Quantity(num_clients=4), "clients_per_round": 2}
     ids=["diloco", "host storage", "private"],
 )
 def test_the_losses_are_those_of_train_also_after_a_save(algorithm):
-    experiment = EXPERIMENT.replace(model=Model("roots"), algorithm=algorithm)
+    accept = "simulated-privacy" if isinstance(algorithm, DPSGD) else ()
+    experiment = EXPERIMENT.replace(model=Model("roots"), algorithm=algorithm, accept=accept)
     trained, stepper = research.train(experiment), Stepper(experiment)
     losses = [stepper.step()["loss"] for _ in range(2)]
     stepper.norms()  # takes no step
@@ -328,6 +329,8 @@ def test_every_algorithm_can_be_stepped_and_looked_into(name):
     algorithm = row.with_models(4)
     if hasattr(algorithm, "epsilon"):  # the rows have too little noise for their budget
         algorithm = replace(algorithm, epsilon=1e4)
+    if algorithm.privacy_needs() != "none":  # the rows have public seeds
+        parts["accept"] = "simulated-privacy"
     stepper = Stepper(EXPERIMENT, algorithm=algorithm, **parts)
     stepper.step()
     assert int(stepper.state.step) == 1

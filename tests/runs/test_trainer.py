@@ -64,6 +64,7 @@ class Own:
 
 X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
 Y = (X[:, 0] > 0).astype(np.int32)
+HELD_OUT = X * np.float32([1, -1, -1, -1])  # other examples with the same labels
 FEDERATED = FedAvg(partition=IID(num_clients=2), clients_per_round=2)
 
 
@@ -71,7 +72,7 @@ FEDERATED = FedAvg(partition=IID(num_clients=2), clients_per_round=2)
 def experiment(tmp_path):
     return Experiment(
         model=Own(),
-        data=ArraysConfig(train=(X, Y), validation=(X, Y), batch=8),
+        data=ArraysConfig(train=(X, Y), validation=(HELD_OUT, Y), batch=8),
         optimizer=Adam(learning_rate=0.05, schedule="constant", clip=None),
         run=RunConfig(directory=str(tmp_path / "run"), steps=10, log_every=1, tensorboard=False),
     )
@@ -121,7 +122,7 @@ def test_the_moving_average_is_that_of_optax_and_survives_a_resume(experiment):
     last, average = plain_loop(experiment, X)
     np.testing.assert_allclose(load(run).model(X), average(X), atol=1e-4)  # float32 in 10 steps
     assert abs(last(X) - average(X)).max() > 0.1
-    expected = optax.softmax_cross_entropy_with_integer_labels(average(X), Y).mean()
+    expected = optax.softmax_cross_entropy_with_integer_labels(average(HELD_OUT), Y).mean()
     assert read(run / "metrics.jsonl")[-1]["validation_loss"] == pytest.approx(
         float(expected), abs=1e-4
     )
@@ -245,7 +246,7 @@ def test_settings_that_cannot_work_are_refused(experiment, algorithm, setting, m
 
 def test_the_best_checkpoint_is_kept_and_any_kept_step_loads(experiment, capsys):
     # A third of the validation labels are wrong, so their loss falls and then rises.
-    data = replace(experiment.data, validation=(X, np.where(np.arange(64) % 3, Y, 1 - Y)))
+    data = replace(experiment.data, validation=(HELD_OUT, np.where(np.arange(64) % 3, Y, 1 - Y)))
     settings = with_run(steps=12, evaluate_every=1, checkpoint_every=0, keep_checkpoints=1)
     run = resume(train(settings(replace(experiment, data=data))), with_run(steps=16))
     best = min(read(run / "metrics.jsonl"), key=lambda record: record["validation_loss"])

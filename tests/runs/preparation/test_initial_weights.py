@@ -47,7 +47,7 @@ class Own:
 
 EXPERIMENT = Experiment(
     model=Own(),
-    data=ArraysConfig(train=(X, Y), validation=(X, Y), batch=8, classes=2),
+    data=ArraysConfig(train=(X, Y), validation=(X + 1, Y), batch=8, classes=2),
     optimizer=research.AdamW(learning_rate=0.05),
     run=RunConfig(steps=4, keep_every=2, tensorboard=False, sample_tokens=0),
 )
@@ -183,7 +183,7 @@ def test_the_verdict_knows_the_data_of_every_ancestor(tmp_path):
     private = experiment.replace(
         algorithm=DPSGD(noise_multiplier=3.0), steps=1, public_weights=True
     )
-    seen = research.train(private, initialize_from=second)
+    seen = research.train(private, initialize_from=second, accept="simulated-privacy")
     unseen = research.train(private, initialize_from=first, data=other)
     for folder in (first, second, tmp_path / "out"):
         shutil.rmtree(folder)

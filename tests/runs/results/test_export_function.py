@@ -44,7 +44,8 @@ def denoising(model, batch, context):
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    data, still = research.ArraysConfig((X, X), (X, X), batch=8), research.SGD(learning_rate=0.0)
+    data = research.ArraysConfig((X, X), (-X, -X), batch=8)
+    still = research.SGD(learning_rate=0.0)
     experiment = research.Experiment(Model(), data, objective=denoising, optimizer=still)
     folder = str(tmp_path_factory.mktemp("export") / "run")
     return research.train(experiment, steps=1, directory=folder, tensorboard=False)
