@@ -98,7 +98,8 @@ def test_two_continuations_of_a_run_share_no_noise(
     """The noise has a norm of z·C·√650 = 1,275 C. The sums have norms of at most about 64 C, and
     are all that is left if the noise cancels."""
     algorithm = DPSGD(**BUDGET, seed=seed)
-    folder = train(experiment(algorithm, tmp_path / "run"))
+    accept = () if seed is None else "simulated-privacy"
+    folder = train(experiment(algorithm, tmp_path / "run", accept=accept))
     other = crashed_copy(folder, "other")
     resume(other, with_batch(BATCH // 2))
     difference = np.linalg.norm(noisy_sum(folder, BATCH) - noisy_sum(other, BATCH // 2))

@@ -18,8 +18,6 @@ from research.deployment.federation.at_site.ledger import read_sent
 from research.deployment.federation.at_site.policy import Refusal
 from research.errors import Diverged, RunError
 from research.parallel.library.whole_steps.model_checks import report_check
-from research.runs import opening
-from research.runs.preparation.wrong_results import check_held_out_copies
 from tests.deployment.federation.conftest import COLUMNS
 from tests.deployment.federation.running import NAMES, Federation, experiment_of
 from tests.deployment.federation.test_example_privacy import question_of
@@ -84,8 +82,7 @@ def test_only_the_owner_learns_that_many_private_gradients_are_not_finite(tables
     assert "the gradients of many examples are not finite" in "".join(capsys.readouterr())
 
 
-def test_a_site_refuses_held_out_text_that_it_trains_on(tables, tmp_path, monkeypatch):
-    monkeypatch.setattr(opening, "check_held_out_copies", check_held_out_copies)
+def test_a_site_refuses_held_out_text_that_it_trains_on(tables, tmp_path):
     text = "".join(np.random.default_rng(0).choice([*"abcdefgh \n"], 3000))
     file = tmp_path / "notes.txt"
     file.write_text(3 * text)

@@ -72,6 +72,13 @@ ALGORITHMS: dict[str, Any] = {
 }
 
 
+def experiment_with(name: str, tables: Any) -> Experiment:
+    """Returns the experiment with an algorithm. Sites need the noise of a private simulation."""
+    algorithm = ALGORITHMS[name]
+    accept = () if algorithm.privacy_needs() == "none" else "simulated-privacy"
+    return Experiment.load(tables.config).replace(algorithm=algorithm, accept=accept)
+
+
 class SitesInThisProcess:
     """Answers the server's questions one after another, without a network."""
 
@@ -154,7 +161,7 @@ def deploy(
     [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in ALGORITHMS],
 )
 def test_sites_give_the_bits_of_the_simulation(name: str, tables: Any, tmp_path: Path) -> None:
-    experiment = replace(Experiment.load(tables.config), algorithm=ALGORITHMS[name])
+    experiment = experiment_with(name, tables)
     simulated = prepare(experiment, experiment.mesh.build(jax.devices()[:1]))
     clients = simulated.data.clients
     assert clients is not None
@@ -180,9 +187,7 @@ def test_sites_give_the_bits_of_the_simulation(name: str, tables: Any, tmp_path:
 @pytest.mark.usefixtures("optimized")
 @pytest.mark.parametrize("name", ["secure-sum", "scaffold", "secure-dp-sgd"])
 def test_frozen_parameters_arrive_once_and_never_leave(name, tables, tmp_path):
-    experiment = Experiment.load(tables.config).replace(
-        algorithm=ALGORITHMS[name], optimizer={"rate_factors": {"hidden": 0}}
-    )
+    experiment = experiment_with(name, tables).replace(optimizer={"rate_factors": {"hidden": 0}})
     simulated = prepare(experiment, experiment.mesh.build(jax.devices()[:1]))
     training, sites, mesh = deploy(experiment, tables, simulated.data.clients.names, tmp_path)
     found, expected = run(training, mesh)[0], run(simulated.training, simulated.mesh)[0]

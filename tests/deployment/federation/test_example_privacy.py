@@ -40,6 +40,14 @@ def private(tables, algorithm, steps=3, **changes):
     return replace(experiment_of(tables, 4, steps), algorithm=algorithm, **changes)
 
 
+def with_stated_schema(experiment, folder):
+    """Returns the experiment with public scales, without which a site's ε does not hold."""
+    columns = tuple(Number(name, 1.0, 2.0) for name in COLUMNS)
+    Schema(TableInputs(columns), Classes("ill", ("no", "yes"))).write(folder / "schema.json")
+    data = replace(experiment.data, scaling="all", schema=str(folder / "schema.json"))
+    return replace(experiment, data=data)
+
+
 def simulated(experiment):
     return prepare(experiment, experiment.mesh.build(jax.devices()[:1]))
 
@@ -113,6 +121,7 @@ def test_what_a_site_sends_has_its_noise_and_no_metric(tables, tmp_path):
     settings = {"noise_multiplier": z, "clip_norm": clip, "sampling_probability": 1}
     algorithm = FedAvgDPSGD(**ALL, **settings, local_steps=1, epsilon=2.0)
     experiment = private(tables, algorithm, 2, model=MLPConfig(widths=(512,)))
+    experiment = experiment.replace(accept="simulated-privacy")  # each site uses its own scales
     training, others, mesh = deploy(experiment, tables, NAMES, tmp_path)
     site = others._sites[0]
     first, second = (question_of(training, mesh, step) for step in (0, 1))
@@ -149,13 +158,11 @@ def test_what_a_site_sends_has_its_noise_and_no_metric(tables, tmp_path):
 @pytest.mark.parametrize("kind", [FedAvgDPSGD, SecureDPSGD])
 def test_one_row_of_a_file_moves_what_a_site_computes_by_one_clipping_norm(kind, tables, tmp_path):
     """With a stated schema, and the same noise. The row is an outlier, and comes first."""
-    columns = tuple(Number(name, 1.0, 2.0) for name in COLUMNS)
-    Schema(TableInputs(columns), Classes("ill", ("no", "yes"))).write(tmp_path / "schema.json")
     steps = {"local_steps": 1} if kind is FedAvgDPSGD else {}
     settings = {"sampling_probability": 1, "noise_multiplier": 1.0, "epsilon": 50, "seed": 1}
-    experiment = private(tables, kind(**ALL, **steps, **settings))
-    data = replace(experiment.data, scaling="all", schema=str(tmp_path / "schema.json"))
-    training, others, mesh = deploy(replace(experiment, data=data), tables, NAMES, tmp_path)
+    experiment = with_stated_schema(private(tables, kind(**ALL, **steps, **settings)), tmp_path)
+    experiment = experiment.replace(accept="simulated-privacy")
+    training, others, mesh = deploy(experiment, tables, NAMES, tmp_path)
     header, rows = tables.files[0].read_text().split("\n", 1)
     (tmp_path / "more.csv").write_text(f"{header}\n1e6,-3e6,2e6,yes\n{rows}")
     sums, counts, question = [], [], question_of(training, mesh)
@@ -177,6 +184,7 @@ def test_the_fewest_sites_of_a_sum_have_all_the_noise(tables, tmp_path):
     settings = {"noise_multiplier": z, "sampling_probability": 1, "epsilon": 50}
     algorithm = SecureDPSGD(**ALL, **settings, min_survivors=3, colluding=1)
     experiment = private(tables, algorithm, model=MLPConfig(widths=(512,)))
+    experiment = with_stated_schema(experiment, tmp_path)
     training, others, mesh = deploy(experiment, tables, NAMES, tmp_path)
     sums = []
     for step in (0, 1):
@@ -205,7 +213,8 @@ def test_a_federation_with_shared_noise_survives_dropouts(tables, tmp_path, monk
     for module in (sites, final_model):
         monkeypatch.setattr(module, "RETURN_SECONDS", 1.0)
     algorithm = SecureDPSGD(**ALL, noise_multiplier=2.0)
-    federation = Federation(tables, tmp_path / "f", private(tables, algorithm), NAMES)
+    experiment = with_stated_schema(private(tables, algorithm), tmp_path)
+    federation = Federation(tables, tmp_path / "f", experiment, NAMES)
 
     def leave_within_the_second_sum(question):
         if (

@@ -137,7 +137,8 @@ PRIVACY = ClientPrivacy(epsilon=1000.0, delta=0.01, noise_multiplier=0.5, clip=0
 VARIANTS = {
     "secure-sum": {"algorithm": FedAvg(**OWN, **SECURE)},
     "client-privacy": {
-        "algorithm": FedAvg(**OWN, sampling="poisson", weighting="uniform", privacy=PRIVACY)
+        "algorithm": FedAvg(**OWN, sampling="poisson", weighting="uniform", privacy=PRIVACY),
+        "accept": "simulated-privacy",
     },
 }
 
@@ -145,7 +146,7 @@ VARIANTS = {
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", VARIANTS)
 def test_protected_experiments_equal_their_simulation(name, texts, tmp_path):
-    experiment = replace(texts.experiment, **VARIANTS[name])
+    experiment = texts.experiment.replace(**VARIANTS[name])
     federation = federation_of(texts, tmp_path / "f", experiment)
     meshes = None, MeshConfig(data=1, tensor=2), MeshConfig(data=1)
     for site, mesh in zip(SITES, meshes, strict=True):
@@ -164,7 +165,8 @@ def test_a_site_on_two_devices_has_the_update_of_its_simulated_client(name, text
     experiment = replace(texts.experiment, algorithm=FedAvg(**alone))
     if name == "own-noise":
         noise = {"epsilon": 50.0, "noise_multiplier": 1.0, "sampling_probability": 0.5, "seed": 1}
-        experiment = replace(experiment, algorithm=FedAvgDPSGD(**alone, **noise))
+        algorithm = FedAvgDPSGD(**alone, **noise)
+        experiment = experiment.replace(algorithm=algorithm, accept="simulated-privacy")
     if name == "no-adapter":
         data = TextConfig(experiment.data.source, str(texts.base), context=16, batch=4)
         data = replace(data, column="completion")

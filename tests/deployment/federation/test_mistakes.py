@@ -9,8 +9,6 @@ import pytest
 
 pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
 
-from research.runs import opening
-from research.runs.preparation.wrong_results import check_held_out_copies
 
 NAMES = ("east", "north", "south", "west")
 OPEN = "--data.scaling all --data.path="
@@ -99,8 +97,7 @@ def test_folders(federation: Path, tables: Any, mistake: Any, tmp_path: Path) ->
     (site / "certificate.pem").write_bytes(certificate)
 
 
-def test_a_site_leaves_out_no_sheet(federation, tables, mistake, tmp_path, monkeypatch):
-    monkeypatch.setattr(opening, "check_held_out_copies", check_held_out_copies)
+def test_a_site_leaves_out_no_sheet(federation, tables, mistake, tmp_path):
     rows = pd.read_csv(tables.files[2])
     with pd.ExcelWriter(tmp_path / "months.xlsx") as writer:
         rows[:30].to_excel(writer, sheet_name="January", index=False)

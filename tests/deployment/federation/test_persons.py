@@ -48,7 +48,10 @@ def patients(tables, folder, algorithm, by_site=True):
     Schema(TableInputs(columns), Classes("ill", ("no", "yes"))).write(folder / "schema.json")
     settings = {"client": "hospital", "person": "patient", "schema": str(folder / "schema.json")}
     data = CSVConfig(str(folder / "all.csv"), "ill", **settings)
-    return private(tables, algorithm, data=data), SimpleNamespace(files=files)
+    experiment = private(tables, algorithm, data=data).replace(
+        accept="simulated-privacy"
+    )  # the seed
+    return experiment, SimpleNamespace(files=files)
 
 
 @pytest.mark.slow_cases("secure-dp-sgd")
