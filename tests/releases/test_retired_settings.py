@@ -27,6 +27,7 @@ from tests.releases.stored import contents, edit, unpack, use_one_device
 LINE = "now has today's behavior"
 CLOSE = {"rel": 1e-4, "abs": 1e-5}  # other processors and versions of XLA round differently
 ACCEPT = {"accept": "changed-examples"}
+WITHOUT_EPSILON = {"accept": ("changed-examples", "simulated-privacy")}
 
 
 @pytest.fixture(autouse=True)
@@ -240,7 +241,7 @@ def test_an_unprepared_private_run_keeps_its_model_and_its_ledger(release, name,
     encoding = stored_schema(RunFolder(run)).to_json()["inputs"]
     with pytest.raises(UserError, match="no unit changes another one.*accept changed-examples"):
         research.resume(run, steps=3)
-    metrics = research.resume(run, steps=3, **ACCEPT).metrics
+    metrics = research.resume(run, steps=3, **WITHOUT_EPSILON).metrics
     assert metrics["loss"][:2] == pytest.approx(expected["losses"][:2], **CLOSE)
     assert metrics["epsilon"][2] > expected["evaluation"]["epsilon"]
     if name == "dp-sgd":
@@ -325,7 +326,7 @@ def test_epsilon_counts_the_steps_on_the_earlier_examples(tmp_path):
     private = DPSGD(noise_multiplier=2.0, epsilon=50.0)
     run = verbatim_run(tmp_path, algorithm=private, tokenizer="byte", unit="line")
     assert RunFolder(run).read("guarantee")["holds"]
-    epsilons = research.resume(run, steps=3, **ACCEPT).metrics["epsilon"].tolist()
+    epsilons = research.resume(run, steps=3, **WITHOUT_EPSILON).metrics["epsilon"].tolist()
     assert epsilons[2] > epsilons[1]
     assert not RunFolder(run).read("guarantee")["holds"]
     assert "same unit of privacy" in (run / "guarantee.json").read_text()

@@ -29,6 +29,7 @@ IN_CI = {"transformer", "diloco", "dc_asgd", "stages", "batch", "pate", "shifted
 
 FORMER_RULES = {name: ["--algorithm.clipping", "after"] for name in ("top_k", "powersgd")}
 FORMER_RULES |= {name: ["--run.accept", "changed-training"] for name in ("scaffold", "on_host")}
+FORMER_RULES |= {name: ["--run.accept", "simulated-privacy"] for name in (*PRIVATE, "pate")}
 ALL_PASSAGES = {"lstm": ["--run.accept", "leaked-validation"]}  # its validation repeats training
 FORMER_RULES |= ALL_PASSAGES
 COMPARED_STEPS = {"scaffold": 4, "on_host": 4}  # later ones use the corrected server state

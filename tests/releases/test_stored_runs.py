@@ -124,7 +124,8 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
         pytest.importorskip("torch", reason="PyTorch is not installed")
     if name not in STAGED:
         use_one_device(monkeypatch)
-    if FORMATS[release] < {"dp-sgd": 4, "private-text": 5}.get(name, 0):
+    is_unprepared = FORMATS[release] < {"dp-sgd": 4, "private-text": 5}.get(name, 0)
+    if is_unprepared:
         # Only their own examples give their numbers. test_retired_settings.py has today's.
         request.getfixturevalue("unprepared")
     expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name
@@ -148,6 +149,8 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
         with pytest.raises(UserError, match="resuming does not repair it"):
             resume(run, with_run(steps=5))
         resume(run, with_run(steps=5, accept=("changed-training",)))
+    elif is_unprepared or name == "private-tokenizer":
+        resume(run, with_run(steps=5, accept=("simulated-privacy",)))
     else:
         resume(run, with_run(steps=5))
     said = "".join(capsys.readouterr())
