@@ -382,6 +382,8 @@ def experiment_of(d):
         "after_step": {"after_step": shrink_weights},
         "turns": {"objective": turns, **independent},
     }[d["goal"]]
+    # Clients repeat the same examples on every mesh, and private runs need the same noise.
+    simulated = ["simulated-privacy"] if d["algorithm"] == "dp-sgd" else []
     run = research.RunConfig(
         steps=STEPS,
         log_every=1,
@@ -389,7 +391,7 @@ def experiment_of(d):
         sample_tokens=0,
         tensorboard=False,
         evaluate_batches=2,
-        accept=("uneven-examples",),  # clients repeat the same examples on every mesh
+        accept=("uneven-examples", *simulated),
     )
     plain = research.Experiment(model=model, data=data_of(d), run=run, **placement(d, "none"))
     experiment = plain.replace(optimizer=optimizer, algorithm=algorithm_of(d), **goal)

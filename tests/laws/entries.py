@@ -25,7 +25,7 @@ X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
 Y = (X[:, 0] > 0).astype(np.int32)
 EXPERIMENT = research.Experiment(
     model=research.LinearConfig(),
-    data=research.ArraysConfig(train=(X, Y), validation=(X, Y), batch=8),
+    data=research.ArraysConfig(train=(X, Y), validation=(X + 1, Y), batch=8),
     optimizer=research.SGD(learning_rate=0.05, schedule="constant"),
     mesh=research.MeshConfig(data=1),
     run=research.RunConfig(steps=2, log_every=1, checkpoint_every=4, tensorboard=False),

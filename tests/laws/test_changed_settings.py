@@ -87,7 +87,7 @@ METHODS = {
         "algorithm.partition.num_clients": 4,
         "algorithm.clients_per_round": 2,
     },
-    "dp-sgd": {"algorithm": "dp-sgd", "algorithm.noise_multiplier": 2.0, "algorithm.seed": 1},
+    "dp-sgd": {"algorithm": "dp-sgd", "algorithm.noise_multiplier": 2.0},
     "dp-ftrl": {"algorithm": "dp-ftrl", "algorithm.noise_multiplier": 4.0, "algorithm.bands": 2},
 }
 """Optimizers and algorithms, which train on the arrays."""
@@ -316,7 +316,8 @@ def test_a_new_clipping_norm_holds_from_that_step_on(name, command, tmp_path):
 @pytest.mark.exhaustive
 def test_an_adapted_clipping_norm_stays_unless_the_adaptation_ends(tmp_path):
     adaptive = research.algorithms.AdaptiveClip(noise=1.0)
-    experiment = first_experiment("dp-sgd", tmp_path).replace(adaptive_clip=adaptive)
+    same_noise = {"algorithm.seed": 1, "run.accept": "simulated-privacy"}
+    experiment = first_experiment("dp-sgd", tmp_path).replace(same_noise, adaptive_clip=adaptive)
     whole = research.train(experiment, steps=3, directory=str(tmp_path / "whole"))
     run = research.train(experiment, directory=str(tmp_path / "run"))
     run = research.resume(run, steps=3, clip_norm=0.25)

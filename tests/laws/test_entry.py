@@ -64,7 +64,7 @@ def test_a_stepper_takes_the_settings_of_its_parents_next_step(tmp_path):
 
 @pytest.mark.exhaustive
 def test_a_stepper_takes_the_position_of_a_stream(tmp_path):
-    data = research.ArraysConfig(lambda: zip(X, Y, strict=True), validation=(X, Y), batch=8)
+    data = research.ArraysConfig(lambda: zip(X, Y, strict=True), validation=(X + 1, Y), batch=8)
     first = research.Stepper(EXPERIMENT, algorithm="synchronous", data=data)
     start, _ = first.state, first.step()
     second = research.Stepper(first.save(tmp_path / "first"))

@@ -348,7 +348,9 @@ SETTINGS = {
     ids=lambda value: value if isinstance(value, str) else "scan" if value is SCAN else "rounds",
 )
 def test_stacking_changes_no_choice_and_no_draw(name, layout):
-    experiment = BASE.replace(**SETTINGS[name])
+    experiment = BASE.replace(
+        **SETTINGS[name], accept="simulated-privacy"
+    )  # both need the same noise
     found, expected = trained(experiment.replace(layout)), trained(experiment)
     # Exact noise rounds each gradient, and Muon's iterations enlarge the errors of float32.
     jax.tree.map(partial(np.testing.assert_allclose, rtol=RELATIVE, atol=1e-4), found, expected)

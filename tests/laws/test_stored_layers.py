@@ -69,7 +69,7 @@ Y = X[:, :8].argmax(axis=1)
 SHARED = {"learning_rate": 0.01, "schedule": "constant", "microbatches": 4}
 BASE = research.Experiment(
     model=Model(),
-    data=research.ArraysConfig(train=(X, Y), validation=(X[:16], Y[:16]), batch=16),
+    data=research.ArraysConfig(train=(X, Y), validation=(X[:16] + 1, Y[:16]), batch=16),
     optimizer=research.AdamW(**SHARED),
     mesh=research.MeshConfig(data=1),
     run=research.RunConfig(steps=4, log_every=1, keep_every=2, tensorboard=False),

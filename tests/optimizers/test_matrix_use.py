@@ -151,7 +151,7 @@ class Own:
 X = np.random.default_rng(0).integers(11, size=(32, 5))
 EXPERIMENT = Experiment(
     model=Own(),
-    data=ArraysConfig(train=(X, X), validation=(X, X), batch=8),
+    data=ArraysConfig(train=(X, X), validation=(10 - X, 10 - X), batch=8),
     optimizer=Muon(learning_rate=0.1, schedule="constant", clip=None),
     run=RunConfig(steps=2, tensorboard=False),
 )

@@ -60,9 +60,10 @@ def stepper_of(stored, changes=None):
     inputs, labels = np.float32(stored["inputs"]), np.array(stored["labels"])
     owners = np.array(stored["owners"])
     clients = {f"{k:02}": (inputs[owners == k], labels[owners == k]) for k in np.unique(owners)}
+    held_out = {name: (x + 1, y) for name, (x, y) in clients.items()}
     experiment = research.Experiment(
         model=Network(tuple(stored["start"])),
-        data=research.ArraysConfig(train=clients, validation=clients, classes=3),
+        data=research.ArraysConfig(train=clients, validation=held_out, classes=3),
         optimizer=research.SGD(schedule="constant", clip=None),
         mesh=research.MeshConfig(data=1),
     )

@@ -52,6 +52,8 @@ def settings_in_python(name):
     """Returns the settings of a comparison that JSON cannot hold."""
     if name == "pfedme":
         return {"optimizer": decaying_search, "optimizer.learning_rate": None}
+    if name == "secure-dp-sgd":  # the stored numbers have the noise of a public seed
+        return {"run.accept": "simulated-privacy"}
     if name == "fedavg.adam":
         adam = load_file(SERVERS).FedAdam(0.05, epsilon=0.001, **CONSTANT)
         return {"algorithm.server_optimizer": adam}

@@ -33,7 +33,8 @@ def stepper_of(experiment, case, devices=1, **settings):
     variants = load_reproduction(RECORDS.parent / experiment / "experiment.py").variants(False)
     examples = np.concatenate(case["inputs"], dtype=np.float32), np.concatenate(case["targets"])
     batch = len(case["targets"][0])
-    data = ArraysConfig(Repeated(*examples), validation=examples, classes=CLASSES, batch=batch)
+    held_out = examples[0] + 1, examples[1]
+    data = ArraysConfig(Repeated(*examples), validation=held_out, classes=CLASSES, batch=batch)
     variant, mesh = variants[case["settings"]["variant"]], MeshConfig(data=devices)
     stepper = Stepper(replace(variant, model=MLP, data=data, mesh=mesh), **settings)
     parameters = filled(stepper.state.parameters, case["parameters"])

@@ -25,7 +25,8 @@ def wave(name, shape):
 def losses(experiment, case, multipliers):
     """Returns the loss of each step on the stored batch."""
     examples = np.array(case["inputs"], case["dtype"]), np.array(case["targets"], "int32")
-    data = ArraysConfig(examples, validation=examples, classes=5, batch=len(examples[0]))
+    held_out = examples[0], (examples[1] + 1) % 5
+    data = ArraysConfig(examples, validation=held_out, classes=5, batch=len(examples[0]))
     stepper = Stepper(experiment.replace(data=data, mesh={"data": 1}))
 
     def initial(path, weight):

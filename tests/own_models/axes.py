@@ -40,8 +40,8 @@ class Built:
         return self.make(rngs)
 
 
-def token_batch(rows=16, per_token=True):
-    generator = np.random.default_rng(0)
+def token_batch(rows=16, per_token=True, seed=0):
+    generator = np.random.default_rng(seed)
     inputs, targets = generator.integers(0, VOCABULARY, (2, rows, LENGTH), dtype=np.int32)
     inputs[:, 0] = np.maximum(inputs[:, 0], 1)  # 0 is padding for some models
     return {"inputs": inputs, "targets": targets if per_token else targets[:, 0]}
@@ -146,6 +146,5 @@ def specs(single):
 
 def experiment_of(model, **settings):
     """Returns an experiment in which every step has the same tokens."""
-    tokens = token_batch()
-    data = research.ArraysConfig(train=tokens, validation=tokens, batch=16)
+    data = research.ArraysConfig(train=token_batch(), validation=token_batch(seed=1), batch=16)
     return research.Experiment(model=model, data=data, **settings)

@@ -128,7 +128,8 @@ def test_predictions_and_exports_compute_in_bfloat16_like_training(tmp_path):
 def test_predictions_and_exports_store_no_scores_of_a_long_sequence(tmp_path):
     length = LONGEST_WHOLE + 128
     tokens = np.random.default_rng(0).integers(VOCABULARY, size=(2, length), dtype=np.int32)
-    data = research.ArraysConfig(train=(tokens, tokens), validation=(tokens, tokens), batch=2)
+    held_out = tokens[:, ::-1]
+    data = research.ArraysConfig(train=(tokens, tokens), validation=(held_out, held_out), batch=2)
     experiment = research.Experiment(model=Built(OwnMatmuls), data=data)
     run = research.train(experiment, steps=1, mesh={"data": 1})
     function, weights = exported(run, tmp_path / "model")

@@ -162,10 +162,10 @@ def squared_slopes(model, batch, context):
 
 
 def test_an_objective_differentiates_a_linen_module_with_a_tuple():
-    points = {"inputs": np.random.default_rng(0).random((8, 2), np.float32)}
+    points, held_out = np.random.default_rng(0).random((2, 8, 2), np.float32)
     experiment = research.Experiment(
         model=Built(lambda _: Factored()),
-        data=research.ArraysConfig(train=points, validation=points, batch=8),
+        data=research.ArraysConfig({"inputs": points}, {"inputs": held_out}, batch=8),
         objective=squared_slopes,
     )
     metrics = research.Stepper(experiment).step()

@@ -248,10 +248,10 @@ class RandomFeatures:
 
 
 def train_on_features(folder):
-    data = X.numpy(), np.arange(6) % 2
+    inputs, labels = X.numpy(), np.arange(6) % 2
     experiment = research.Experiment(
         model=RandomFeatures(),
-        data=research.ArraysConfig(train=data, validation=data, batch=6),
+        data=research.ArraysConfig(train=(inputs, labels), validation=(-inputs, labels), batch=6),
         optimizer=research.SGD(learning_rate=1.0, schedule="constant", warmup_steps=0, clip=None),
         mesh=research.MeshConfig(data=1, fsdp=2),
         run=research.RunConfig(steps=1, directory=str(folder)),

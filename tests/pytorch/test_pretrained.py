@@ -301,7 +301,7 @@ def test_a_run_reads_slices_and_trains_like_pytorch(tmp_path, parts_read):
     module.save_pretrained(tmp_path / "model")
     experiment = research.Experiment(
         model=FromFiles(str(tmp_path / "model")),
-        data=research.ArraysConfig(train=(TOKENS, TOKENS), validation=(TOKENS, TOKENS), batch=8),
+        data=research.ArraysConfig((TOKENS, TOKENS), (TOKENS.T, TOKENS.T), batch=8),
         objective=next_token,
         optimizer=research.AdamW(microbatches=2),
         mesh=research.MeshConfig(fsdp=4, stage=2),
@@ -316,7 +316,7 @@ def test_a_run_splits_frozen_weights_and_trains_the_adapter_like_pytorch(tmp_pat
     module = with_adapter()
     experiment = research.Experiment(
         model=WithAdapter(),
-        data=research.ArraysConfig(train=(TOKENS, TOKENS), validation=(TOKENS, TOKENS), batch=8),
+        data=research.ArraysConfig((TOKENS, TOKENS), (TOKENS.T, TOKENS.T), batch=8),
         objective=next_token,
         optimizer=research.SGD(
             learning_rate=1.0, schedule="constant", warmup_steps=0, clip=None, microbatches=2

@@ -510,7 +510,7 @@ def test_turns_are_stored_resumed_evaluated_and_loaded(tmp_path):
     experiment = replace(
         gan,
         model=replace(gan.model, width=8),
-        data=research.ArraysConfig(IMAGES, IMAGES, batch=8),
+        data=research.ArraysConfig(IMAGES, (1 - IMAGES[0], IMAGES[1]), batch=8),
         objective=turns,
         optimizer=SGD(0.1, "constant"),
     )
@@ -536,7 +536,7 @@ def look(model, context):
 
 def watched(folder, on_evaluation, **settings):
     run = research.RunConfig(steps=3, evaluate_every=1, directory=str(folder), **settings)
-    data = research.ArraysConfig((X, X), (X, X), batch=8)
+    data = research.ArraysConfig((X, X), (-X, -X), batch=8)
     return Experiment(Linear(), data, run=run, on_evaluation=on_evaluation)
 
 

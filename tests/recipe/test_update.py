@@ -12,6 +12,7 @@ from research.parallel.weight_rules.optimizer_sharding import placed_state
 from tests.laws.run import RELATIVE
 from tests.laws.test_structure import BASE, CLIENTS, losses_of
 
+SAME_NOISE = DPSGD(epsilon=100.0, noise_multiplier=1.0, seed=1)
 FAMILIES = {
     "stages": ({}, {"mesh": {"fsdp": 2, "stage": 2}, "pipeline": {"blocks": "layers"}}),
     "replicas": ({"algorithm": DiLoCo(replicas=2, period=2)}, {"mesh": {"fsdp": 2, "replica": 2}}),
@@ -19,7 +20,7 @@ FAMILIES = {
     "members": ({"algorithm": DeepEnsemble(members=2)}, {"mesh": {"fsdp": 2}}),
     "server": ({"algorithm": AsyncSGD(workers=2)}, {"mesh": {"fsdp": 2}}),
     "private": (
-        {"algorithm": DPSGD(epsilon=100.0, noise_multiplier=1.0, seed=1), "microbatches": 1},
+        {"algorithm": SAME_NOISE, "microbatches": 1, "accept": "simulated-privacy"},
         {"mesh": {"fsdp": 2, "data": 2}},
     ),
 }

@@ -189,7 +189,7 @@ def test_arrays_of_tokens_are_accepted(exported: tuple[Path, float], tmp_path: P
     held_out = without_copies(experiment.data.load()).validation
     rows = held_out.rows(np.arange(len(held_out)))
     pair = rows["inputs"], rows["targets"]
-    arrays = research.ArraysConfig(train=pair, validation=pair, batch=4)
+    arrays = research.ArraysConfig(train=pair[::-1], validation=pair, batch=4)
     run = train(experiment, data=arrays, directory=str(tmp_path / "arrays"))
     assert evaluate(run)["loss"] == pytest.approx(exported[1], rel=1e-5)  # sums in another order
     for inputs in (pair[0] + 270, pair[0] / 2):  # the vocabulary has 270 tokens
