@@ -264,6 +264,20 @@ def test_the_run_ends_if_a_robust_rule_gets_too_few_updates() -> None:
     )
 
 
+@pytest.mark.parametrize("groups", [1, 2])
+def test_a_round_without_three_clients_in_any_secure_sum_has_no_effect(groups: int) -> None:
+    algorithm = with_stages(ALL_CLIENTS, Clip(), SecureSum(groups))
+    engine = training(algorithm).engine
+    rows = batch(training(algorithm), 0)
+    rows["present"] = np.arange(len(rows["present"])) < 2
+    with jax.set_mesh(engine.mesh):
+        before = jax.device_get(programs_of(engine).init().parameters)
+        state, _ = programs_of(engine).step(programs_of(engine).init(), rows)
+    jax.tree.map(np.testing.assert_array_equal, jax.device_get(state.parameters), before)
+    reason = engine.stop_reason({"clients": 2.0})
+    assert reason.startswith("2 of 6 clients answered, and a secure sum needs 3: use more")
+
+
 def test_attackers_depend_on_the_seed_and_some_clients_stay_honest() -> None:
     attack = ALIE(share=0.3)
     assert attack.choose_byzantine(10, 5).sum() == 3

@@ -18,6 +18,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.aggregation import Stage
 from research.aggregation.groups import WIDE_SUM
+from research.aggregation.secure import MIN_CLIENTS
 from research.aggregation.stages import (
     AggregationContext,
     StackedUpdates,
@@ -75,7 +76,7 @@ class AggregatedUpdate(NamedTuple):
 
     update: Tree  # x̄
     stages: dict[str, Tree]  # new states of the stages
-    num_updates: jax.Array  # [] float32: updates or groups that a robust rule got; inf without one
+    num_updates: jax.Array  # [] float32: number of groups, or of a robust rule's updates; or inf
 
 
 class Aggregation(NamedTuple):
@@ -100,6 +101,11 @@ class Aggregation(NamedTuple):
         return any(stage.name in GROUPING for stage in self.stages)
 
     @property
+    def has_secure_sum(self) -> bool:
+        """Whether single updates are hidden in a sum."""
+        return any(stage.secret for stage in self.stages)
+
+    @property
     def has_rule(self) -> bool:
         """Whether a robust rule compares updates, or the means of groups."""
         return any(stage.input == "all" for stage in self.stages)
@@ -111,7 +117,11 @@ class Aggregation(NamedTuple):
 
     def min_clients(self, stated: int) -> int:
         """Returns the number of clients that must answer. With fewer, a round has no effect."""
-        return 0 if self.is_private else max(stated, 1 if self.is_grouped else self.min_updates)
+        if self.is_private:
+            return 0
+        if self.has_secure_sum and not self.has_rule:  # a rule counts its groups
+            return max(stated, MIN_CLIENTS)
+        return max(stated, 1 if self.is_grouped else self.min_updates)
 
     @property
     def is_private(self) -> bool:
@@ -159,6 +169,7 @@ class Aggregation(NamedTuple):
             context = AggregationContext(step, key, weight, clients)
             x, new_states[stage.name] = stage.apply(x, new_states[stage.name], context)
             if stage.name in GROUPING and isinstance(x, StackedUpdates):
+                num_updates = jnp.minimum(num_updates, jnp.sum(x.alive))  # failures void groups
                 clients = jnp.arange(len(x.weight))  # a later stage gets groups, not clients
         return AggregatedUpdate(x, new_states, num_updates)
 

@@ -163,6 +163,8 @@ class RoundOfRun(Round):
         fix = "use more --algorithm.clients-per-round, or"
         if metrics["clients"] < min_clients:
             answered = f"{metrics['clients']:.0f} of {self.population.cohort} clients answered, and"
+            if self.aggregation.has_secure_sum and min_clients > self.algorithm.min_clients:
+                return f"{answered} a secure sum needs {min_clients}: {fix} fewer failures"
             if min_updates == min_clients > 1:
                 return (
                     f"{answered} the robust rule in --algorithm.aggregate needs {min_clients}: "

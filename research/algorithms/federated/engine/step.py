@@ -226,9 +226,7 @@ class FederatedStep(BatchingStep):
             data = [each[number] for each in given]
             clients[number] = {} if _is_empty(data) else self._examples(data, is_client=True)
         count = sum(size_of(examples) > 0 for examples in clients.values())
-        round_ = self._round(self._first)
-        has_secure_sum = any(stage.secret for stage in round_.aggregation.stages)
-        least = max(round_.population.min_clients, MIN_CLIENTS if has_secure_sum else 1)
+        least = max(self._round(self._first).population.min_clients, 1)
         if count < least:
             raise UserError(
                 f"{count} of these clients have examples, but a round needs {least}: give more "
