@@ -10,6 +10,7 @@ import pytest
 import research
 from research.data import ByteTokenizer, overlap, own_dataset
 from research.data.tokenizers.tokenizer import write_tokenizer
+from tests.laws.test_sensitivity_from_files import tokenizer
 
 X, Y = np.random.default_rng(0).normal(size=(100, 3)), np.arange(100) % 2
 PAIRS = list(zip(X, Y, strict=True))
@@ -36,6 +37,15 @@ def test_our_split_keeps_the_copies_of_a_lazy_repeat_together():
     data = own_dataset(repeated)
     assert not counts(data) and len(data.validation) == 50  # 10 examples with their copies
     assert not counts(own_dataset(lambda: iter(PAIRS * 5)))  # training skips these copies
+
+
+def test_our_split_keeps_the_copies_of_a_labeled_text_together(tmp_path):
+    words = np.random.default_rng(0).choice(["good", "bad", "film", "plot", "slow"], (100, 8))
+    rows = [f"{' '.join(text)},{label}" for text, label in zip(words, Y, strict=True)]
+    (tmp_path / "a.csv").write_text("\n".join(["text,y", *rows, *rows]))
+    config = research.LabeledTextConfig(f"{tmp_path}/a.csv", "y", tokenizer=tokenizer(tmp_path))
+    data = config.load()
+    assert not counts(data) and len(data.validation) == 20  # 10 texts with their copies
 
 
 def test_endless_data_are_sampled(monkeypatch):

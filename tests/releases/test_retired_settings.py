@@ -22,6 +22,7 @@ from research.runs.preparation.pretrained import orbax_weights
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import stored_schema
 from research.runs.storage.guarantee import judge
+from tests.laws.test_sensitivity_from_files import bag_of_words, tokenizer
 from tests.releases.stored import contents, edit, unpack, use_one_device
 
 LINE = "now has today's behavior"
@@ -275,6 +276,20 @@ def test_copies_of_images_that_a_run_has_parted_need_the_users_acceptance(tmp_pa
         earlier.setattr("research.data.images.folders.Images.originals", {})
         run = research.train(experiment.replace(steps=1, directory=tmp_path / "run"))
     with pytest.raises(UserError, match="copies of an image stay in one split.*changed-examples"):
+        research.resume(run, steps=2)
+    assert len(research.resume(run, steps=2, **ACCEPT).metrics["loss"]) == 2
+
+
+def test_copies_of_texts_that_a_run_has_parted_need_the_users_acceptance(tmp_path, monkeypatch):
+    rows = [f"at {np.sin(number % 30):.9f},{number % 2}" for number in range(60)]
+    (tmp_path / "t.csv").write_text("\n".join(["text,y", *rows]))
+    settings = {"tokenizer": tokenizer(tmp_path), "context": 24, "batch": 4}
+    data = research.LabeledTextConfig(str(tmp_path / "t.csv"), "y", ("text",), **settings)
+    experiment = research.Experiment(bag_of_words, data).replace(accept="leaked-validation")
+    with monkeypatch.context() as earlier:
+        earlier.setattr("research.data.splits.originals_of", lambda rows: np.arange(len(rows[0])))
+        run = research.train(experiment.replace(steps=1, directory=tmp_path / "run"))
+    with pytest.raises(UserError, match="copies of a text stay in one split.*changed-examples"):
         research.resume(run, steps=2)
     assert len(research.resume(run, steps=2, **ACCEPT).metrics["loss"]) == 2
 

@@ -130,7 +130,7 @@ class LabeledTextConfig:
         if self.context is None and lengths.max() > self.length:
             return replace(self, context=context_for(int(lengths.max()))).load()
         names, owners = clients_of(table, self.client)
-        splits = self._split(table, owners, stated, notes)
+        splits = self._split(table, tokens, owners, stated, notes)
         units = units_of(table, self.client, self.person, stated, splits[0])
         targets: Any = known or open_targets(table, [self.target], self.problem, self.classes)
         targets = infer_targets(table, targets, splits[0])
@@ -168,7 +168,7 @@ class LabeledTextConfig:
         if self.classes:
             return schema
         table = with_all_options(self, LabeledTextConfig._rows)[0]
-        splits = self._split(table, None, schema, [])
+        splits = self._split(table, None, None, schema, [])
         rows = sampled_rows(table, splits, self.person, self.client, noise)
         column = table.columns[self.target]
         kind = open_targets(table, [self.target], self.problem)
@@ -177,9 +177,14 @@ class LabeledTextConfig:
         return noise.recorded(replace(schema, targets=targets), self.person, self.client)
 
     def _split(
-        self, table: Table, owners: np.ndarray | None, stated: Schema, notes: list[str]
+        self,
+        table: Table,
+        tokens: np.ndarray | None,
+        owners: np.ndarray | None,
+        stated: Schema,
+        notes: list[str],
     ) -> list[np.ndarray]:
-        """Returns the training, validation and test rows."""
+        """Returns the training, validation and test rows. A split by record needs no `tokens`."""
         table, keys = keys_of_split(table, self.time, self.group, self.person, self.date_order)
 
         def draw(own: np.ndarray, validation: float, test: float) -> list[np.ndarray]:
@@ -190,7 +195,10 @@ class LabeledTextConfig:
                 return split_by_unit(persons_of(table, self.person)[own], validation, test, notes)
             if stated.split == "record":
                 return split_by_unit(numbered(contents_of(table, "")[own]), validation, test, notes)
-            columns = comparable_columns(table, own, self.client)
+            assert tokens is not None
+            # As one value of a column, a text would seem to equal its copy by chance.
+            target = replace(table, columns={self.target: table.columns[self.target]})
+            columns = [tokens[own], *comparable_columns(target, own, self.client)]
             clients = None if owners is None else owners[own]
             return draw_with_copies(columns, clients, validation, test, notes)
 
