@@ -216,7 +216,7 @@ def frozen_chain(steps):
 def example(index, has_tokens):
     rng = np.random.default_rng(index)
     if has_tokens:
-        tokens = (np.cumsum(rng.integers(1, 3, LENGTH + 1)) + index).astype(np.int32) % CLASSES
+        tokens = (np.cumsum(rng.integers(1, 9, LENGTH + 1)) + index).astype(np.int32) % CLASSES
         return tokens[:-1], tokens[1:]
     x = rng.normal(size=(LENGTH, 4)).astype(np.float32)
     return x, np.int32(x.mean(axis=0).argmax())

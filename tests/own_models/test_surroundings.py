@@ -109,7 +109,7 @@ def test_a_shard_map_trains_in_other_ways(way, axis, fixed_secrets):
     fixed_secrets.token_bytes, fixed_secrets.token_hex = bytes, lambda count: "00" * count
     results = []
     for function in (mapped(axis, rows="batch" if way == "private" else "data"), centered):
-        stepper = research.Stepper(experiment_of(network(function), **settings))
+        stepper = research.Stepper(experiment_of(network(function), **settings), classes=VOCABULARY)
         stepper.step()
         results.append(stepper.parameters())
     assert largest_error(*results)[0] < 1e-4

@@ -14,7 +14,7 @@ BATCH, PAUSE = 8, 0.2
 
 def experiment(folder, **parts):
     run = research.RunConfig(str(folder), 2, log_every=1, evaluate_every=1, tensorboard=False)
-    data, mesh = research.TableConfig("breast_cancer", batch=BATCH), research.MeshConfig(data=1)
+    data, mesh = research.ImagesConfig("digits", batch=BATCH), research.MeshConfig(data=1)
     return research.Experiment(research.LinearConfig(), data, mesh=mesh, run=run, **parts)
 
 

@@ -246,7 +246,7 @@ def test_a_column_of_texts_takes_any_text(first, tokenizer, tmp_path):
 
 
 def test_a_private_run_prints_no_count_of_records(tmp_path, capsys):
-    rows = "".join(f"{n if n >= 37 else ''},{int(n > 700)}\n" for n in range(1037))
+    rows = "".join(f"{np.sin(n) if n >= 37 else ''},{int(n > 700)}\n" for n in range(1037))
     path = write(tmp_path, {"t.csv": f"x,y\n{rows}"}) + "/t.csv"
     options = f"digits --model mlp --data csv --data.path {path} --data.target y --data.classes 0 1"
     options += (

@@ -110,9 +110,10 @@ def test_a_loss_function_weighs_each_client_by_its_number_of_targets(is_objectiv
     data = TextConfig(str(tmp_path), context=31, files_are_clients=True, batch=8)
     [letter] = data.load().tokenizer.encode("a")
     model = research.TransformerConfig(width=8, layers=1, heads=1)
-    experiment = research.Experiment(model=model, data=data, loss=token)
+    run = research.RunConfig(accept="leaked-validation")  # equal lines give a known loss
+    experiment = research.Experiment(model=model, data=data, loss=token, run=run)
     if is_objective:
-        experiment = research.Experiment(model=model, data=data, objective=objective)
+        experiment = research.Experiment(model=model, data=data, objective=objective, run=run)
         with pytest.raises(UserError, match="targets twice.*accept uneven-examples"):
             research.Stepper(experiment)
         experiment = experiment.replace(independent_examples=True)

@@ -150,7 +150,10 @@ def text_model(family, folder):
 @pytest.fixture
 def reviews(tmp_path):
     with (tmp_path / "reviews.csv").open("w", newline="") as file:
-        rows = [(*TEXTS[number % 2], ("good", "bad")[number % 2]) for number in range(40)]
+        rows = []
+        for number in range(40):
+            title, body = TEXTS[number % 2]
+            rows.append((f"{number} {title}", body, ("good", "bad")[number % 2]))
         csv.writer(file).writerows([("title", "body", "label"), *rows])
     return str(tmp_path / "reviews.csv")
 
