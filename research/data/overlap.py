@@ -94,17 +94,39 @@ def _copied_examples(sources: list[Any]) -> list[Copies]:
         for number, source in enumerate(sources)
     )
     trained, found = _hashes(train), []
-    for parts in others:
+    for number, parts in enumerate(others):
         hashes = _hashes(parts)
         is_copy = np.isin(hashes, trained)
         if is_copy.any() and parts[0].ndim == 2:  # whole examples, which can be equal by chance
-            is_copy &= originals_of([np.concatenate(train + parts)])[len(trained) :] < len(trained)
+            # Our own split has estimated that chance from all examples, and both have to agree.
+            rest = [part for other in others[:number] + others[number + 1 :] for part in other]
+            rest = [part for part in rest if part.shape[1:] == parts[0].shape[1:]]
+            originals = originals_of([_without_one_hot(np.concatenate(train + parts + rest))])
+            is_copy &= originals[len(trained) :][: len(hashes)] < len(trained)
         # A sample of the training examples has only a part of the originals.
         distinct = len(np.unique(hashes[is_copy]))
         size = size_of(sources[0]) or 0
         unseen = distinct * max(size / len(trained) - 1, 0) if distinct > 2 else 0.0
         found.append(Copies(int(is_copy.sum()), len(hashes), "examples", unseen))
     return found
+
+
+def _without_one_hot(rows: np.ndarray) -> np.ndarray:
+    """Returns `rows` with one column of numbers for each category that has one-hot columns.
+
+    As independent columns, these would make a row seem much rarer than it is.
+    """
+    is_binary = ((rows == 0) | (rows == 1)).all(axis=0)
+    numbers, is_kept = rows.copy(), np.ones(rows.shape[1], bool)
+    first = 0  # column of the present category
+    for place in np.flatnonzero(is_binary):
+        is_set = rows[:, place] == 1
+        if place and is_binary[place - 1] and not numbers[is_set, first].any():
+            numbers[is_set, first] = 1 + place - first
+            is_kept[place] = False
+        else:
+            first = place
+    return numbers[:, is_kept]
 
 
 def _hashes(parts: list[np.ndarray]) -> np.ndarray:

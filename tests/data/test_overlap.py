@@ -90,6 +90,29 @@ def test_examples_that_are_equal_by_chance_are_no_copies():
     assert not counts(own_dataset((x[:1000], y[:1000]), (x[1000:], y[1000:])))
 
 
+def test_rows_whose_categories_are_equal_by_chance_are_no_copies(tmp_path):
+    """Among 500 independent rows of 20³ · 2 possible ones, about 3 % equal another one."""
+    codes = np.random.default_rng(0).integers([20, 20, 20, 2], size=(500, 4))
+    rows = [",".join(f"v{code}" for code in row) for row in codes]
+    (tmp_path / "a.csv").write_text("\n".join(["a,b,c,y", *rows]))
+    assert not counts(research.CSVConfig(f"{tmp_path}/a.csv", "y").load())
+
+
+def test_our_split_and_the_search_agree_on_rows_that_may_be_copies(tmp_path):
+    """A row equals another one with a chance of about 1 %, which is the limit for copies."""
+    codes = np.random.default_rng(0).integers([12, 12, 12, 12, 2], size=(500, 5))
+    rows = [",".join(f"v{code}" for code in row) for row in [*codes, *codes[:300]]]
+    (tmp_path / "a.csv").write_text("\n".join(["a,b,c,d,y", *rows]))
+    assert not counts(research.CSVConfig(f"{tmp_path}/a.csv", "y").load())
+
+
+def test_copies_are_found_among_one_hot_rows():
+    x = np.eye(20)[np.random.default_rng(0).integers(20, size=(100, 6))].reshape(100, -1)
+    assert counts(own_dataset((x[:80], Y[:80]), (x[77:], Y[77:]))) == [
+        "3 of 23 validation examples"
+    ]
+
+
 def test_a_sample_of_a_large_sequence_shows_its_copies(monkeypatch):
     x = np.random.default_rng(0).normal(size=(50_000, 3))
     monkeypatch.setattr(overlap, "_limit", lambda source: 3000)
