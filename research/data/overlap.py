@@ -119,7 +119,7 @@ def _without_one_hot(rows: np.ndarray) -> np.ndarray:
     is_binary = ((rows == 0) | (rows == 1)).all(axis=0)
     numbers, is_kept = rows.copy(), np.ones(rows.shape[1], bool)
     first = 0  # column of the present category
-    for place in np.flatnonzero(is_binary):
+    for place in np.flatnonzero(is_binary).tolist():
         is_set = rows[:, place] == 1
         if place and is_binary[place - 1] and not numbers[is_set, first].any():
             numbers[is_set, first] = 1 + place - first
