@@ -141,7 +141,9 @@ def save_arrays(config: Any, folder: Path) -> None:
 def hold_arrays(config: object) -> None:
     """Keeps the arrays that `save_arrays` would write in this process. So it can evaluate or resume
     their run, also after the program has dropped the config."""
-    _held.update({each.digest: each for each in _small_arrays(config) if not each._is_stored})
+    given = {each.digest: each for each in _small_arrays(config) if not each._is_stored}
+    _held.update(given)
+    _in_this_process.update(given)  # an equal value may have taken the entry, and be gone by now
 
 
 def hold_transform(config: object) -> None:

@@ -1,5 +1,6 @@
 """Runs on a user's own data can be resumed and evaluated, also if the data were only in memory."""
 
+import gc
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -57,3 +58,12 @@ def test_a_run_asks_for_data_that_its_folder_does_not_keep(
         resume(tmp_path, longer, data=ArraysConfig(train=examples[1:], batch=8))
     resume(tmp_path, longer, data=same)
     assert evaluate(tmp_path, data=same)["step"] == 3
+
+
+def test_a_private_run_finds_its_arrays_after_an_equal_config_is_gone():
+    data = ArraysConfig(train=(X + 7, Y))
+    ArraysConfig(train=(X + 7, Y))
+    gc.collect()
+    arrays.hold_arrays(data)
+    inputs, _ = arrays.InMemory.from_json(data.train.to_json()).value
+    np.testing.assert_array_equal(inputs, X + 7)
