@@ -186,6 +186,8 @@ def test_a_run_that_sent_frozen_parameters_keeps_the_rest_of_its_state(
 # Other examples -----------------------------------------------------------------------------------
 
 NOTES = [{"name": f"Patient {n}", "text": f"note {n} about a cough"} for n in range(60)]
+BY_LINE = {"tokenizer": "byte", "unit": "line", "accept": "leaked-validation"}
+"""Settings of a private run, whose examples of 8 bytes recur in all lines."""
 
 
 def verbatim_run(folder, **settings):
@@ -339,7 +341,7 @@ def test_edited_files_are_not_blamed_on_the_readers(tmp_path):
 @pytest.mark.usefixtures("fixed_secrets")
 def test_epsilon_counts_the_steps_on_the_earlier_examples(tmp_path):
     private = DPSGD(noise_multiplier=2.0, epsilon=50.0)
-    run = verbatim_run(tmp_path, algorithm=private, tokenizer="byte", unit="line")
+    run = verbatim_run(tmp_path, algorithm=private, **BY_LINE)
     assert RunFolder(run).read("guarantee")["holds"]
     epsilons = research.resume(run, steps=3, **WITHOUT_EPSILON).metrics["epsilon"].tolist()
     assert epsilons[2] > epsilons[1]
@@ -350,7 +352,7 @@ def test_epsilon_counts_the_steps_on_the_earlier_examples(tmp_path):
 @pytest.mark.exhaustive
 def test_correlated_noise_refuses_other_examples(tmp_path):
     private = DPFTRL(noise_multiplier=9.0, bands=2, epsilon=50.0)
-    run = verbatim_run(tmp_path, algorithm=private, tokenizer="byte", unit="line")
+    run = verbatim_run(tmp_path, algorithm=private, **BY_LINE)
     with pytest.raises(UserError, match="its noise protects only its earlier examples"):
         research.resume(run, steps=3, **ACCEPT)
 

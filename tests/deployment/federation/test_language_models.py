@@ -134,11 +134,13 @@ def test_sites_send_only_the_adapter_and_get_that_of_the_simulation(tuned, texts
 
 
 PRIVACY = ClientPrivacy(epsilon=1000.0, delta=0.01, noise_multiplier=0.5, clip=0.01, seed=1)
+RISKS = ("simulated-privacy", "leaked-validation")
+"""The seed is public, and a private split holds out none of a site's few conversations."""
 VARIANTS = {
     "secure-sum": {"algorithm": FedAvg(**OWN, **SECURE)},
     "client-privacy": {
         "algorithm": FedAvg(**OWN, sampling="poisson", weighting="uniform", privacy=PRIVACY),
-        "accept": "simulated-privacy",
+        "accept": RISKS,
     },
 }
 
@@ -166,7 +168,7 @@ def test_a_site_on_two_devices_has_the_update_of_its_simulated_client(name, text
     if name == "own-noise":
         noise = {"epsilon": 50.0, "noise_multiplier": 1.0, "sampling_probability": 0.5, "seed": 1}
         algorithm = FedAvgDPSGD(**alone, **noise)
-        experiment = experiment.replace(algorithm=algorithm, accept="simulated-privacy")
+        experiment = experiment.replace(algorithm=algorithm, accept=RISKS)
     if name == "no-adapter":
         data = TextConfig(experiment.data.source, str(texts.base), context=16, batch=4)
         data = replace(data, column="completion")
