@@ -355,10 +355,11 @@ def test_the_records_of_a_new_run_give_the_verdict(case, tmp_path):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_trains_and_its_log_and_export_have_the_verdict(case, tmp_path, capsys):
-    accept = "simulated-privacy" if case in PLANTED else ()
-    run = research.train(
-        CASES[case](), algorithm=PRIVATE, directory=tmp_path / "run", accept=accept
-    )
+    experiment = CASES[case]()
+    accept = ("simulated-privacy",) if case in PLANTED else ()
+    if isinstance(experiment.data, research.TextConfig):  # examples of 8 tokens recur in all lines
+        accept += ("leaked-validation",)
+    run = research.train(experiment, algorithm=PRIVATE, directory=tmp_path / "run", accept=accept)
     warnings = capsys.readouterr().err
     guarantee = read_json(research.export(run, tmp_path / "export") / "guarantee.json")
     assert guarantee["holds"] == (case in ORDINARY), guarantee["violations"]
