@@ -16,7 +16,7 @@ collectives reaches another device.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -68,9 +68,14 @@ GradientOfRow = Callable[[tuple[Tree, Tree], Batch], tuple[Tree, Sums]]
 NormMethod = Literal["auto", "ghost", "per_example"]
 """Ways to compute the norms of the examples' gradients."""
 
-ClipMicrobatch = Callable[[tuple[Tree, Tree], Batch, jax.Array], ClippedSum]
-"""`clip((parameters, buffers), rows, bounds)`: the clipped sum of a microbatch. The `weights` of
-its rows are 0 for padding."""
+
+class ClipMicrobatch(Protocol):
+    """Returns the clipped sum of a microbatch, in which the `weights` of padding are 0. Its
+    gradients are added to any `earlier` ones, in place."""
+
+    def __call__(
+        self, model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array, earlier: Tree = None
+    ) -> ClippedSum: ...
 
 
 def weights_of_examples(rows: Batch) -> jax.Array:
@@ -156,7 +161,9 @@ def sum_over_microbatches(
             )
 
         def add(number: Any, total: ClippedSum) -> ClippedSum:
-            return jax.tree.map(jnp.add, total, clip(model, microbatch_at(number), bounds))
+            part = clip(model, microbatch_at(number), bounds, earlier=total.gradients)
+            counts = (each._replace(gradients=()) for each in (total, part))
+            return jax.tree.map(jnp.add, *counts)._replace(gradients=part.gradients)
 
         zeros = zeros_of(lambda: clip(model, microbatch_at(0), bounds))
         total = jax.lax.fori_loop(0, count, add, zeros)
@@ -214,7 +221,9 @@ class _Partial(NamedTuple):
     is_missing: jax.Array  # [rows]
 
 
-def _completed(first: _Partial, gradients: Tree, groups: Groups, bounds: jax.Array) -> _Partial:
+def _completed(
+    first: _Partial, gradients: Tree, groups: Groups, bounds: jax.Array, lists: StackedLists
+) -> _Partial:
     """Adds the missing examples one at a time, and corrects their rows of the clipping. The norm
     and the sum read the same array, which is computed from the factors in `gradients`."""
     mesh = jax.sharding.get_abstract_mesh()
@@ -236,11 +245,12 @@ def _completed(first: _Partial, gradients: Tree, groups: Groups, bounds: jax.Arr
         gradient = jax.lax.optimization_barrier(jax.tree.map(dense, chosen, is_leaf=is_factored))
         own = clip_factors(groups.squared_norms(gradient), bounds)
 
-        def added(group: int, total: jax.Array, array: jax.Array) -> jax.Array:
-            return total + jnp.where(own.finite, own.factors[group] * array, 0)
+        def clipped(group: int, array: jax.Array) -> jax.Array:
+            return jnp.where(own.finite, own.factors[group] * array, 0)
 
+        summand = lists.stacked(jax.tree.map(clipped, groups.numbers, gradient))
         return _Partial(
-            jax.tree.map(added, groups.numbers, before.summed, gradient),
+            jax.tree.map(jnp.add, before.summed, summand),
             jax.tree.map(lambda new, old: where_chosen(new[None], old), own, before.clipping),
             is_missing & ~is_chosen,
         )
@@ -260,7 +270,9 @@ def per_example(
     the layers of `lists`, which the `gradient` and the `groups` have apart."""
     stores_gradients = norm_method == "per_example" or grid is not None  # a grid rounds each one
 
-    def clip(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
+    def clip(
+        model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array, earlier: Tree = None
+    ) -> ClippedSum:
         def of_row(row: Batch) -> tuple[Tree, Norms, Sums]:
             alone = partial(gradient, model, jax.tree.map(lambda x: x[None], row))
             if stores_gradients:
@@ -285,10 +297,12 @@ def per_example(
                 return weighted_sum(of_examples, factors[:, number])
             return grid.rounded_sum(of_examples, factors[:, number], bound)
 
-        summed = jax.tree.map(sum_of, groups.numbers, gradients)
+        summed = lists.stacked(jax.tree.map(sum_of, groups.numbers, gradients))
+        if earlier is not None:  # after the loop below, a lookup's rows would need a whole table
+            summed = jax.tree.map(jnp.add, earlier, summed)
         if any(map(is_factored, jax.tree.leaves(gradients, is_leaf=is_factored))):
             first = _Partial(summed, clipping, is_missing=is_vague)
-            summed, clipping, _ = _completed(first, gradients, groups, bounds)
-        return ClippedSum(lists.stacked(summed), **statistics(clipping, weights, *metrics))
+            summed, clipping, _ = _completed(first, gradients, groups, bounds, lists)
+        return ClippedSum(summed, **statistics(clipping, weights, *metrics))
 
     return clip
