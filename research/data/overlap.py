@@ -117,7 +117,8 @@ def _without_one_hot(rows: np.ndarray) -> np.ndarray:
     As independent columns, these would make a row seem much rarer than it is.
     """
     is_binary = ((rows == 0) | (rows == 1)).all(axis=0)
-    numbers, is_kept = rows.copy(), np.ones(rows.shape[1], bool)
+    numbers = rows.copy()
+    is_kept = np.ones(rows.shape[1], bool)
     first = 0  # column of the present category
     for place in np.flatnonzero(is_binary).tolist():
         is_set = rows[:, place] == 1

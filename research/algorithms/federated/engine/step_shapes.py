@@ -202,7 +202,7 @@ class Ways:
     """The ways in which a program takes batches."""
 
     ways: tuple[Way, ...] = ()
-    """Those with the most rows come first."""
+    """The copies of the step, in descending order of their rows."""
     first: int = 0
     """The number by which batches name the first one."""
 
