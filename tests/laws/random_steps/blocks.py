@@ -534,7 +534,7 @@ def network(case, parts=1):
     def in_run():
         data = research.ArraysConfig(examples(2 * ROWS, 0), examples(ROWS, 1), batch=ROWS)
         experiment = {"model": model, "loss": function, "data": data}
-        run = models.InRun(experiment, variables, total, "balance" in has or "capacity" in has)
+        run = models.InRun(experiment, variables, total)
         if "after_step" not in has:
             return run
         experiment["after_step"] = after_step

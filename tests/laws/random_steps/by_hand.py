@@ -3,8 +3,6 @@
 A function here takes the inputs of all calls, and returns the last state and all metrics.
 """
 
-from operator import itemgetter
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -194,21 +192,16 @@ def dp_sgd(problem, batches):
 
 
 def run(problem, first, batches):
-    """A run from these `first` parameters and statistics. It differentiates the summed loss of each
-    microbatch, and microbatch m has the rows m, m + parts, ..."""
+    """A run from these `first` parameters and statistics. It differentiates the summed loss of the
+    whole batch, so microbatches must not show in any result."""
     in_run = problem.network.in_run()
-    parts = 1 if in_run.sees_whole_batch else problem.options.get("microbatches", 1)
     gradient = jax.jit(jax.value_and_grad(in_run.total, has_aux=True))
     update = jax.jit(problem.optimizer.update)
     (parameters, statistics), losses = first, []
     moments = problem.optimizer.init(parameters)
     for batch in batches:
-        results = []
-        for part in range(parts):
-            rows = jax.tree.map(itemgetter(slice(part, None, parts)), batch)
-            (value, (count, statistics)), own = gradient(parameters, statistics, rows)
-            results.append(jax.device_get((value, count, own)))
-        value, count, summed = jax.tree.map(lambda *terms: sum(terms), *results)
+        (value, (count, statistics)), summed = gradient(parameters, statistics, batch)
+        value, count, summed = jax.device_get((value, count, summed))
         gradients = jax.tree.map(np.float32(1 / count).__mul__, summed)
         updates, moments = update(gradients, moments, parameters)
         parameters = in_run.after_step(jax.tree.map(np.add, parameters, jax.device_get(updates)))

@@ -391,4 +391,4 @@ def in_run(case, parts):
     data = research.ArraysConfig((train, train), (validation, validation), batch=ROWS)
     experiment = {"objective": objective} if "objective" in has else {"loss": loss}
     experiment |= {"model": Model(has, inputs), "data": data}
-    return models.InRun(experiment, variables, total, sees_whole_batch=True)
+    return models.InRun(experiment, variables, total)

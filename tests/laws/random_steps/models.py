@@ -40,8 +40,6 @@ class InRun(NamedTuple):
     total: object
     """`total(parameters, statistics, batch)` returns the summed loss, with the count and the new
     statistics."""
-    sees_whole_batch: bool
-    """Whether the microbatches of a run must not show in the results."""
     after_step: object = lambda parameters: parameters
 
 
