@@ -29,6 +29,7 @@ from research.models.sampling.generation import Decoding, more_tokens, read_prom
 from research.parallel.layer_stacks.rows import layer_at, with_layer
 from research.parallel.spmd.compilation import compile_program
 from research.parallel.spmd.layout import bytes_per_device
+from research.recipe.evaluation.one_model import evaluator_of
 from research.recipe.objectives import totals_of
 from research.run_folder.storage.arrays.translation import Move, abstract_layer
 from research.runs.planning.inspect import data_for_shapes
@@ -62,7 +63,8 @@ def phases(training) -> dict:
 
     def with_model(function, *settings, **options):
         return engine.single.jit(
-            lambda state, *arrays: function(engine.model(state), *settings, *arrays), **options
+            lambda state, *arrays: function(evaluator_of(engine).model(state), *settings, *arrays),
+            **options,
         )
 
     begin = with_model(read_prompts, True, 1, 256)

@@ -5,7 +5,7 @@ from functools import lru_cache
 import jax
 
 from research.algorithms.programs import Programs
-from research.recipe.stack import replica_at
+from research.methods.stack import replica_at
 
 programs_of = lru_cache(maxsize=16)(Programs)
 

@@ -10,9 +10,9 @@
 `ALGORITHMS` has all of them by name. To add an algorithm, write its file and add a line to that
 table.
 
-`algorithm.py` has the interface that all algorithms implement, and `setup.py`, `engine.py` and
-`training.py` have its parts. The base classes and the engine of a family are in its folder
-`engine`. The files `own_*.py` apply them to your loss, and `around_step.py` to your step.
+`algorithm.py` has the interface that all algorithms implement, and `setup.py` and `training.py`
+have the parts that a run needs. The base classes and the engine of a family are in its folder
+`engine`, and build on `methods/`. The files `own_*.py` apply them to your loss.
 
 An algorithm of your own is a `ReplicatedAlgorithm` that returns a `Rule`, or a `FederatedAlgorithm`
 with a `client_update`. This module exports both with their parts.
@@ -33,7 +33,6 @@ from research.algorithms.asynchronous.engine.virtual_time import (
 )
 from research.algorithms.asynchronous.hogwild import Hogwild
 from research.algorithms.asynchronous.staleness_aware import StalenessAwareSGD
-from research.algorithms.engine import Engine
 from research.algorithms.ensembles.batch_ensemble import BatchEnsemble
 from research.algorithms.ensembles.deep_ensemble import DeepEnsemble
 from research.algorithms.ensembles.snapshot_ensemble import SnapshotEnsemble
@@ -100,7 +99,9 @@ from research.algorithms.setup import Setup
 from research.algorithms.synchronous.synchronous import Synchronous
 from research.algorithms.training import Training
 from research.base.configuration import choices
+from research.methods.engine import Engine
 from research.parallel.spmd.side_by_side import side_by_side
+from research.recipe.evaluation.one_model import Evaluator, evaluator_of
 
 ALGORITHMS: dict[str, type[Algorithm]] = {
     "synchronous": Synchronous,
@@ -190,6 +191,7 @@ __all__ = [
     "DiLoCo",
     "Ditto",
     "Engine",
+    "Evaluator",
     "ExponentialDurations",
     "FedAvg",
     "FedAvgDPSGD",
@@ -233,6 +235,7 @@ __all__ = [
     "always",
     "at",
     "difference",
+    "evaluator_of",
     "every",
     "side_by_side",
     "unchanged",

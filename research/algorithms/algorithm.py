@@ -1,4 +1,4 @@
-"""The interface of all algorithms. An algorithm is a frozen dataclass of its settings.
+"""The interface of all algorithms. An algorithm is a `Method` that a run can build.
 
 The training loop and the commands `evaluate`, `sample`, `export` and `inspect` are the same for all
 algorithms. They call three methods:
@@ -10,39 +10,19 @@ algorithms. They call three methods:
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal, NoReturn, Self
+from typing import Any, ClassVar, Self
 
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
-from research.base import Tree
 from research.data import Dataset
-from research.errors import UserError
-from research.optimizers import Optimizer
+from research.methods.method import Method
 from research.parallel.rewrites.offload import Offload
-from research.parallel.spmd.mesh import MeshConfig
-from research.parallel.steps.jit import Jit
-
-PrivacyNeeds = Literal["none", "units", "units of clients", "clients", "votes"]
-"""Names the data that the preparation of a user's files must keep apart: units, units within their
-clients, whole clients, or the records behind the votes of PATE."""
-
-AS_TWO_PARTS = "store its real and its imaginary part as two parameters"
-
-
-def refuse_complex(name: str) -> NoReturn:
-    """Raises UserError for the complex weight with this `name`."""
-    raise UserError(
-        f"{name} is complex, but private noise, compression and robust rules are for real "
-        f"numbers: {AS_TWO_PARTS}"
-    )
 
 
 @dataclass(frozen=True)
-class Algorithm:
+class Algorithm(Method):
     """Base of all algorithms. The fields of a subclass are its settings."""
 
-    uses_replicas: ClassVar[bool] = True
-    """Whether the algorithm uses the mesh axis `replica`."""
     needs_data: ClassVar[bool] = False
     """Whether the shapes of a step depend on the data. Then `research inspect` loads the data."""
     varying_steps: ClassVar[bool] = False
@@ -60,35 +40,11 @@ class Algorithm:
     offloads: ClassVar[tuple[Offload, ...]] = ()
     """The values of `--sharding.offload` that it takes. Exchanges and clipping need whole weights.
     A client's optimizer ends with its round, and a worker's is a row among those of all workers."""
-    estimates_schema: ClassVar[bool] = False
-    """Whether its privacy budget (`epsilon`, `delta`) pays for what the schema leaves open."""
-
-    def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
-        """Raises UserError for settings that contradict each other. Called before data is
-        loaded."""
-        if mesh.replica > 1 and not self.uses_replicas:
-            raise UserError(
-                f"--mesh.replica {mesh.replica} needs several models, and this algorithm trains "
-                "one: use --algorithm diloco (--help lists the others), or --mesh.data "
-                f"{mesh.replica}"
-            )
-        microbatches = optimizer.microbatches
-        if batch_size % microbatches:
-            parts = microbatches * abs(mesh.replica * mesh.data * mesh.fsdp * mesh.expert)
-            multiple = max(batch_size - batch_size % parts, parts)
-            raise UserError(
-                f"batch {batch_size} does not divide into {microbatches} microbatches: use "
-                f"--data.batch {multiple} or another --optimizer.microbatches"
-            )
 
     @classmethod
     def uses_length(cls, settings: dict[str, Any]) -> bool:
         """Returns whether its steps depend on `--run.steps`, given its stored `settings`."""
         return False
-
-    def takes_complex_weights(self) -> bool:
-        """Returns whether it neither rounds, sorts nor disturbs the entries of an update."""
-        return self.privacy_needs() in ("none", "votes")
 
     def obstacle_to_mup(self) -> str | None:
         """Returns what it does against the rules of μP, or None if it can follow them."""
@@ -98,10 +54,6 @@ class Algorithm:
         """Returns the settings, if it has them, that are norms or sizes of gradients. μP has no
         rule for these."""
         return "privacy", "clip_norm", "mu", "proximal_weight", "compensation", "q"
-
-    def privacy_needs(self) -> PrivacyNeeds:
-        """Returns how files must become examples for the ε of this algorithm to hold."""
-        return "units" if self.estimates_schema else "none"
 
     def prepare_data(self, data: Dataset, seed: int) -> Dataset:
         """Returns the data set as the algorithm needs it, for example divided among clients."""
@@ -117,13 +69,6 @@ class Algorithm:
         and mesh do not fit together."""
         raise NotImplementedError
 
-    def around(self, step: Jit) -> Callable[..., Tree]:
-        """Returns a user's `step` with this algorithm, for `research.jit(algorithm=...)`."""
-        raise UserError(
-            f"{type(self).__name__} cannot run around a step: give your loss to "
-            "`research.Experiment.from_loss`"
-        )
-
     # For launchers, autotuning and distillation ---------------------------------------------------
 
     def disjoint_members(self) -> int:
@@ -134,11 +79,6 @@ class Algorithm:
     def trains_members_alike(self) -> bool:
         """Returns whether several members differ only by their seeds and their order of data."""
         return False
-
-    def num_models(self) -> int | None:
-        """Returns the number of replicas, workers or clients of a round, which `--mesh.replica`
-        must divide. None: it follows from the mesh."""
-        return None
 
     def examples_per_step(self, batch_size: int, client_examples: Callable[[], int]) -> int:
         """Returns the number of examples whose gradients an average step or round computes.

@@ -12,12 +12,12 @@ from typing import Any, ClassVar
 import numpy as np
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.engine import State
 from research.algorithms.training import Training
 from research.base.configuration import NonNegativeInt
 from research.base.meanings import STATE, declare
 from research.data import Canaries, Dataset, DistillationData, with_canaries
 from research.errors import UserError
+from research.methods.engine import State
 from research.optimizers import Optimizer
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Audit, audit

@@ -16,8 +16,9 @@ from research.data.loading import check_labels
 from research.data.source import Workers, as_bytes, read_rows, reading
 from research.data.texts.client_texts import ScoredOnce
 from research.losses import CrossEntropy
+from research.methods.state import Batch
 from research.parallel.spmd.layout import BatchLayout
-from research.recipe import Batch, RunStep
+from research.recipe import RunStep
 
 MIN_SCALED_ON_CPU = 2**18
 """Number of pixel values in a batch below which NumPy is faster than one more program on a CPU."""

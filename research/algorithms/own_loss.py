@@ -30,8 +30,7 @@ from flax import nnx
 from flax.nnx.traversals import flatten_mapping
 from jax.tree_util import PyTreeDef
 
-from research.algorithms.engine import Engine
-from research.algorithms.integer_state import Seeds, find_seeds, with_offset
+from research.algorithms.own_seeds import Seeds, find_seeds, with_offset
 from research.algorithms.own_state import Leaf, Role, is_float, leaves_of, with_folded_keys
 from research.algorithms.own_trees import free_paths, generator_of, restored, stored
 from research.base import Tree
@@ -45,6 +44,8 @@ from research.hosts.group.log import inform_once
 from research.losses.loss import OWN_COUNT, RESERVED, Objective, scaled
 from research.losses.means import Count, Finding, Formulas, find_counts
 from research.losses.objective import Context, FunctionObjective, function_name
+from research.methods.engine import Engine
+from research.methods.state import Batch
 from research.models.frozen import freeze
 from research.models.specification import Specification
 from research.models.wrapping.modes import FLAGS, is_key
@@ -53,7 +54,7 @@ from research.parallel.library.losses.trees import hide_static, named_leaves, re
 from research.parallel.library.losses.user_loss import KEY_NAMES, Arguments, Others, UserLoss
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.axis_names import annotations_of
-from research.recipe import Batch, RunStep
+from research.recipe import RunStep
 
 PARTS = ("parameters", "frozen", "state")
 """The user's trees, in the order in which they get their paths."""
@@ -202,7 +203,7 @@ class TreeModel:
                 trees[part] = None if given is None else _only_arrays(_created(given, key), part)
         return TreeModule(jax.tree.map(jnp.asarray, trees))
 
-    def initial_weights(self, engine: Engine) -> Tree:
+    def initial_weights(self, engine: Engine[RunStep]) -> Tree:
         """Returns the given parameters for `programs.init` (None: `build` creates them)."""
         if isinstance(self.parameters, InMemory) and engine.is_ensemble and engine.copies:
             inform_once(

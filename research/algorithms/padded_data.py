@@ -17,16 +17,12 @@ from research.data.source import map_arrays, read_rows
 from research.data.streams import Stream
 from research.errors import UserError
 from research.hosts.group.processes import on_process_0
-from research.parallel.gradients.padding_probe import (
-    LEAST_SHARE,
-    Probe,
-    Saving,
-    is_worth_probing,
-)
+from research.methods.state import Batch
+from research.parallel.gradients.padding_probe import LEAST_SHARE, Probe, Saving, is_worth_probing
 from research.parallel.jaxprs.surroundings import Padding
 from research.parallel.padding.program import LENGTHS
 from research.parallel.spmd.layout import BatchLayout
-from research.recipe import Batch, RunStep
+from research.recipe import RunStep
 
 FIRST_LOOK = 16
 """Number of examples that show whether the data are dense."""

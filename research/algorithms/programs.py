@@ -7,28 +7,31 @@ from types import MappingProxyType
 import jax
 from jax.stages import Lowered, Wrapped
 
-from research.algorithms.engine import Engine, State
 from research.base import Tree
 from research.hosts.group.log import silenced
+from research.methods.engine import Engine, State
+from research.parallel.compiling.excess_traffic import Needs
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.whole_steps.creation import created
+from research.recipe import RunStep
+from research.recipe.evaluation.one_model import evaluator_of
 
 INIT, STEP, EVALUATE = "initial", "advance", "totals"
-"""The names of the functions that every engine has."""
+"""The names of the functions that every run has."""
 
 
 class Programs:
     """The programs of one `engine`."""
 
-    twins: Mapping[str, Callable[[], Engine | None]] = MappingProxyType({})
+    twins: Mapping[str, Callable[[], Engine[RunStep] | None]] = MappingProxyType({})
     """By the name of a function, the same engine with other numbers in the user's algorithm and
     loss, if that function may read any. Such numbers become `ProgramInputs`."""
 
-    def __init__(self, engine: Engine):
+    def __init__(self, engine: Engine[RunStep]):
         self.engine = engine
         self._donated: tuple[int, ...] = (0,)
         self.of = cache(self._program)
-        """`of(name)`: the engine's function with this name, compiled."""
+        """`of(name)`: the function of the engine or its evaluator with this name, compiled."""
         self.init = self.of(INIT)
         self.step = self.of(STEP)
         self.evaluate = self.of(EVALUATE)
@@ -75,7 +78,7 @@ class Programs:
         jit = partial(self._jit, name)
         return inputs.lower(jit, function, engine.replicated, *arguments, is_open=is_open)
 
-    def _call_twin(self, twin: Engine, name: str, *arguments: Tree) -> Tree:
+    def _call_twin(self, twin: Engine[RunStep], name: str, *arguments: Tree) -> Tree:
         """Calls a function of the `twin` with our inputs and our frozen weights."""
         original = self.engine.single
         frozen = twin.single.built.frozen.replaced(original.built.frozen.current)
@@ -83,6 +86,16 @@ class Programs:
             return _function(twin, name)(*arguments)
 
 
-def _function(engine: Engine, name: str) -> Callable[..., Tree]:
-    function = getattr(engine, name)
+def _function(engine: Engine[RunStep], name: str) -> Callable[..., Tree]:
+    evaluator = evaluator_of(engine)
+    function = getattr(evaluator if hasattr(evaluator, name) else engine, name)
     return engine.single.after_step.required_in(function) if name == STEP else function
+
+
+def needs_of(engine: Engine[RunStep]) -> Needs | None:
+    """Returns the sizes that decide what a step sends, if it is one update of each model."""
+    if not engine.takes_turns:
+        return None
+    single = engine.single
+    weights = single.shards, single.built.frozen.abstract
+    return Needs(engine.mesh.shape, *weights, single.plan.microbatches, engine.models_per_device)

@@ -18,16 +18,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from research.algorithms.engine import State
+from research.algorithms.private.engine.clipping import Clipping
 from research.algorithms.programs import INIT
 from research.algorithms.training import Training
 from research.base import Tree
 from research.losses.function import random_like
+from research.methods.engine import State
+from research.methods.state import Batch
 from research.models.specification import Specification
 from research.parallel.spmd.compilation import compile_on_all_processes
-from research.parallel.spmd.layout import BatchLayout, constrain
-from research.privacy.exact_noise import Grid
-from research.recipe import Batch
+from research.parallel.spmd.layout import constrain
 
 EXAMPLES = 3
 """Number of examples that are left out, one at a time."""
@@ -36,19 +36,6 @@ CLIP_NORMS = (1e-3, 1e3)
 nearly none, and so shows an example that changes only the lengths of other gradients."""
 TOLERANCE = 1e-2
 """Accepted relative error. With bfloat16, a norm and a sum may round differently, by 2^-8."""
-
-
-class Clipping(NamedTuple):
-    """The way in which an algorithm clips a microbatch on its mesh."""
-
-    summed: Callable[[tuple[Tree, Tree], Batch, jax.Array], Tree]
-    """`summed((parameters, buffers), rows, bounds)`: the clipped sum over all devices."""
-    layout: BatchLayout
-    """The rows of a microbatch, on all devices."""
-    groups: int = 1
-    """Number of `bounds`."""
-    grid: Grid | None = None
-    """The grid of the sum, if that has integers."""
 
 
 class Changes(NamedTuple):

@@ -10,10 +10,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from research.algorithms.engine import Engine, State
 from research.algorithms.feeding import checked, evaluation_feed, placing
 from research.algorithms.padded_data import saving_of_run
-from research.algorithms.programs import EVALUATE, STEP, Programs
+from research.algorithms.programs import EVALUATE, STEP, Programs, needs_of
 from research.algorithms.setup import Setup
 from research.base.configuration import is_shipped, multiples_near
 from research.base.piecewise import Piecewise
@@ -28,6 +27,9 @@ from research.hosts.system.cpu import release_freed_memory
 from research.losses import CrossEntropy
 from research.losses.loss import TargetLoss
 from research.losses.objective import FunctionObjective
+from research.methods.engine import Engine, State
+from research.methods.state import Batch, StepMetrics
+from research.models.model import num_rows
 from research.optimizers import logged_learning_rate
 from research.parallel.compiling.excess_traffic import warn_of_traffic
 from research.parallel.gradients.padding_probe import Saving
@@ -35,7 +37,7 @@ from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost, Padding
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import BatchLayout, abstract, shared_batch
 from research.privacy import Account
-from research.recipe import Batch, StepMetrics, num_rows
+from research.recipe import RunStep
 from research.recipe.evaluation.one_model import affordable_rows, keeps_batches_whole
 from research.recipe.evaluation.totals import Sums, evaluate, sums_of
 from research.recipe.objectives import parts_of_evaluation
@@ -63,7 +65,7 @@ class Training:
     def __init__(
         self,
         setup: Setup,
-        engine: Engine,
+        engine: Engine[RunStep],
         batches: Callable[[], Any],
         batch_layout: BatchLayout,
         evaluation_layout: BatchLayout | None = None,
@@ -182,7 +184,7 @@ class Training:
                 options = self.deterministic, self.traced
                 programs[layout.count] = compile_on_all_processes(self.lowered_at(first), *options)
                 self.compiling_seconds += time.perf_counter() - start
-                if needs := self.engine.needs():
+                if needs := needs_of(self.engine):
                     warn_of_traffic(programs[layout.count], needs)
                 release_freed_memory()
         program, *others = programs.values()
@@ -310,7 +312,7 @@ class Training:
         return {name: values[: len(chosen)] for name, values in sums.items()}, chosen
 
     def call(self, name: str) -> Callable[[Any, dict[str, jax.Array]], Any]:
-        """Returns the engine's function with this `name`. It is compiled at its first call."""
+        """Returns the program with this `name`. It is compiled at its first call."""
 
         def compiled(state: Any, batch: dict[str, jax.Array]) -> Any:
             key = name, num_rows(batch), jax.tree.structure(state)  # it may have only weights
@@ -329,7 +331,7 @@ def _copy(leaf: jax.Array | np.ndarray) -> jax.Array | np.ndarray:
 
 
 def on_shared_batches(
-    setup: Setup, engine: Engine, per_device: int = 1, kind: type[Training] = Training
+    setup: Setup, engine: Engine[RunStep], per_device: int = 1, kind: type[Training] = Training
 ) -> Training:
     """Returns a training whose steps have one batch of the whole data set, split over the mesh.
     `kind` is its class."""

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import Mesh
 
+from research.algorithms.programs import needs_of
 from research.base import Tree
 from research.base.configuration import is_shipped
 from research.communication.message import Expected
@@ -35,10 +36,7 @@ from research.parallel.compiling.flops import (
     matrix_flops,
     scores_of,
 )
-from research.parallel.compiling.hlo import (
-    HloProgram,
-    parse,
-)
+from research.parallel.compiling.hlo import HloProgram, parse
 from research.parallel.compiling.origins import Origins
 from research.parallel.compiling.step_time import StepTime, step_time
 from research.parallel.kernels.cudnn_attention import deterministic_workspace
@@ -271,7 +269,7 @@ def inspect(
         deterministic=single.compilation.deterministic,
         is_narrow=step.itemsize == 2,
         expected=expected(step),
-        needs=step.engine.needs(),
+        needs=needs_of(step.engine),
         trips=load.steps or 1,
     )
     found = read_step(compiled, facts, hardware)

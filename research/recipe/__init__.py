@@ -8,24 +8,8 @@
 Start with `RunStep.update`.
 """
 
-from research.base import Tree
-from research.models.model import num_rows
 from research.recipe.model import BuiltModel, ModelConfig, key_of_model
 from research.recipe.plan import RunPlan
-from research.recipe.state import Batch, StepMetrics, Sums, TrainState
-from research.recipe.step import RunStep, apply_gradients
+from research.recipe.step import RunStep
 
-__all__ = [
-    "Batch",
-    "BuiltModel",
-    "ModelConfig",
-    "RunPlan",
-    "RunStep",
-    "StepMetrics",
-    "Sums",
-    "TrainState",
-    "Tree",
-    "apply_gradients",
-    "key_of_model",
-    "num_rows",
-]
+__all__ = ["BuiltModel", "ModelConfig", "RunPlan", "RunStep", "key_of_model"]

@@ -12,13 +12,13 @@ from research.base import Tree
 from research.errors import UserError
 from research.losses import Context
 from research.losses.objective import at_step, described, explaining
+from research.methods.state import without_shardings
 from research.models.frozen import is_frozen
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_layout import StoredLayout
 from research.parallel.spmd.mesh import on_one_device
 from research.recipe.model import BuiltModel
-from research.recipe.state import without_shardings
 
 
 class AfterStep:

@@ -16,6 +16,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
 from research.losses import CrossEntropy, FunctionLoss
 from research.losses.objective import function_name
+from research.methods.state import Batch
 from research.models.decoder.mixture import Mixture
 from research.models.model import inputs_of
 from research.models.wrapping import any_module, modes
@@ -34,7 +35,6 @@ from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
 from research.parallel.spmd.layout import path_text
 from research.recipe.model import BuiltModel
 from research.recipe.objectives import Turns, switches_fields
-from research.recipe.state import Batch
 from research.recipe.step import RunStep
 from research.recipe.traits import Traits, traits_of
 

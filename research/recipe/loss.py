@@ -17,6 +17,7 @@ from research.base import Tree
 from research.errors import located
 from research.losses import Loss, Objective
 from research.losses.objective import at_step, current_step
+from research.methods.state import Batch, Gradient, Sums
 from research.models.model import num_rows
 from research.models.stacks.blocks import change_settings, find_blocks
 from research.models.wrapping.any_module import (
@@ -28,10 +29,7 @@ from research.models.wrapping.any_module import (
 from research.models.wrapping.pipeline_stages import user_class
 from research.parallel.gradients.engine import Engine, LossCall
 from research.parallel.gradients.step import Weights
-from research.parallel.gradients.ways import (
-    Mixing,
-    Way,
-)
+from research.parallel.gradients.ways import Mixing, Way
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_layout import StoredLayout
 from research.parallel.pipelines.pipeline import on_current_mesh
@@ -40,7 +38,6 @@ from research.parallel.spmd.layout import abstract, num_parts
 from research.recipe.model import BuiltModel
 from research.recipe.objectives import totals_of
 from research.recipe.rewrites import rewrite_settings
-from research.recipe.state import Batch, Gradient, Sums
 
 
 class Others(NamedTuple):

@@ -3,7 +3,8 @@
 A fact about it is inferred when it is first needed, mostly from one trace of the forward pass.
 """
 
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from typing import NamedTuple, Protocol
@@ -13,11 +14,13 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
+from jax.tree_util import KeyPath
 
 from research.base import Tree
 from research.base.configuration import is_shipped
 from research.losses import Loss, Objective
 from research.losses.objective import ROWS
+from research.methods.state import Batch
 from research.models.model import Model
 from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure, batch_multiple
@@ -35,10 +38,10 @@ from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_layout import StoredLayout
 from research.parallel.microbatches.rows import unproven_row
 from research.parallel.spmd.fsdp import whole_parameters
+from research.parallel.spmd.layout import ArrayPath
 from research.parallel.weight_rules.derived_rules import Use, uses_of_inputs
 from research.recipe.objectives import totals_of
 from research.recipe.rewrites import rewritten
-from research.recipe.state import Batch
 from research.recipe.traits import Traits, rate_of, traits_of
 
 
@@ -266,3 +269,34 @@ def key_of_model(key: jax.Array, number: int | jax.Array) -> jax.Array:
     if isinstance(number, int):
         return jax.random.fold_in(key, number) if number else key
     return jnp.where(number == 0, key, jax.random.fold_in(key, number))
+
+
+def as_weights(arrays: Mapping[ArrayPath, object]) -> Tree:
+    """Returns parameters and buffers, given by their paths, in one nested dict. It keeps their
+    order, because JAX could not sort a stack `layers.kernel` and a buffer `layers.0.mean`."""
+    weights: Tree = OrderedDict()
+    for (*parents, name), array in arrays.items():
+        node = weights
+        for key in parents:
+            node = node.setdefault(key, OrderedDict())
+        node[name] = array
+    return weights
+
+
+def with_weights(initial: tuple[Tree, Tree], weights: Tree) -> tuple[Tree, Tree]:
+    """Returns `initial` parameters and buffers, with the arrays that `weights` has in their place.
+
+    Raises ValueError for an array that the model lacks, or that has another shape.
+    """
+    unused = dict(jax.tree_util.tree_leaves_with_path(weights))
+
+    def choose(path: KeyPath, leaf: jax.Array) -> jax.Array:
+        weight = unused.pop(path, leaf)
+        if weight.shape != leaf.shape:
+            raise ValueError(f"{jax.tree_util.keystr(path)} is {weight.shape}, not {leaf.shape}")
+        return weight.astype(leaf.dtype)
+
+    parameters, buffers = (jax.tree_util.tree_map_with_path(choose, part) for part in initial)
+    if unused:
+        raise ValueError(f"the model has no {jax.tree_util.keystr(next(iter(unused)))}")
+    return parameters, buffers

@@ -26,14 +26,14 @@ from research.base.configuration import PositiveInt, divisors
 from research.errors import UserError
 from research.losses.loss import Loss, Objective, Totals, divisor
 from research.losses.objective import Context, FunctionObjective, ObjectiveFunction, current_step
+from research.methods.fixed_parameters import zeros_if_fixed
+from research.methods.state import Batch, Gradient, Sums
 from research.models.model import Extras, Model, add_extras, inputs_of, num_rows
 from research.models.wrapping.any_module import arrange, forward
 from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer, as_optimizer
 from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import check_patterns, first_match, name_of, names_in
 from research.parallel.layer_stacks.paths import NO_LISTS, Path, StackedLists
-from research.recipe.gradient_average import zeros_if_fixed
-from research.recipe.state import Batch, Gradient, Sums
 
 OF_THE_STEP = ("keys", "padding")
 """The entries of a batch that an objective does not get."""

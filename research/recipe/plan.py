@@ -18,6 +18,7 @@ from research.base.configuration import is_shipped
 from research.errors import UserError, located
 from research.hosts.group.log import warn_of_cost
 from research.losses import CrossEntropy
+from research.methods.state import TrainState
 from research.models.model import Model
 from research.models.optional_methods import check_sequence_split, splits_sequence
 from research.models.parameters import parameter_shardings
@@ -52,7 +53,6 @@ from research.parallel.spmd.layout import (
 from research.parallel.spmd.mesh import describe
 from research.parallel.weight_rules.derived_rules import Use
 from research.recipe.model import BuiltModel
-from research.recipe.state import TrainState
 
 
 class RunPlan(NamedTuple):

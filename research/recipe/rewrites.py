@@ -5,6 +5,7 @@ from collections.abc import Callable
 import jax
 
 from research.base import Tree
+from research.methods.state import Batch
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.compute import rewrites_of
 from research.parallel.jaxprs.rewriting import Note, with_rewrites
@@ -13,7 +14,6 @@ from research.parallel.rewrites.logits import MAX_ON_CPUS
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.spmd.layout import is_split
 from research.parallel.spmd.mesh import platform
-from research.recipe.state import Batch
 
 
 def rewrite_settings(structure: Structure, batch: Batch | None = None) -> RewriteSettings:

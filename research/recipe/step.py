@@ -27,6 +27,19 @@ from research.hosts.group.log import errors_as_warnings
 from research.hosts.system.device_memory import fetched
 from research.losses.loss import divisor, mean_loss
 from research.losses.objective import ROWS
+from research.methods.fixed_parameters import SentPart, without_gradients, zeros_if_fixed
+from research.methods.state import (
+    NO_HOOKS,
+    OF_THE_UPDATE,
+    Batch,
+    Begun,
+    Hooks,
+    OfReplicas,
+    StepMetrics,
+    Sums,
+    TrainState,
+    apply_gradients,
+)
 from research.models.model import num_rows
 from research.models.parameters import describe_parameters
 from research.models.wrapping.any_module import with_overwritten
@@ -45,32 +58,13 @@ from research.parallel.spmd.fsdp import placed_like, shardings_of
 from research.parallel.spmd.layout import constrain
 from research.parallel.weight_rules.optimizer_sharding import placed_state
 from research.recipe.after_step import AfterStep
-from research.recipe.gradient_average import (
-    screened,
-    with_skipped,
-    without_gradients,
-    zeros_if_fixed,
-)
 from research.recipe.loss import at_once, in_parts
-from research.recipe.model import BuiltModel
+from research.recipe.model import BuiltModel, with_weights
 from research.recipe.objectives import Turns, totals_of
 from research.recipe.plan import RunPlan, abstract_model, passes_of
 from research.recipe.programs import ModelProgram, facts_for_passes, telling_step
 from research.recipe.rewrites import rewrite_settings
-from research.recipe.state import (
-    NO_HOOKS,
-    Batch,
-    Begun,
-    Hooks,
-    OfReplicas,
-    StepMetrics,
-    Sums,
-    TrainState,
-    with_weights,
-)
-
-OF_THE_UPDATE = {"gradient_norm", "parameter_norm", "learning_rate"}
-"""The metrics that are no means over examples."""
+from research.recipe.skipped_batches import screened, with_skipped
 
 
 class RunStep:
@@ -442,6 +436,12 @@ class RunStep:
         return trained_parameters(state.parameters, state.optimizer, self.lists)
 
     @property
+    def sent(self) -> SentPart:
+        """The parameters that the optimizer or `after_step` changes."""
+        assigned, _ = self.after_step.changes
+        return SentPart.of(self.fixed, assigned)
+
+    @property
     def changed_buffers(self) -> Tree:
         """Whether a step changes each buffer, like the buffers."""
         changes = jax.tree.map(operator.or_, self.built.traits.changes, self.after_step.changes[1])
@@ -509,25 +509,6 @@ class RunStep:
         with errors_as_warnings("the rewritten patterns are not listed"):
             return self.trace_rewrites(max(rows, 1))
         return []
-
-
-def apply_gradients(
-    optimizer: optax.GradientTransformation,
-    gradients: Tree,
-    parameters: Tree,
-    state: Tree,
-    loss: jax.Array | None = None,
-    change: Callable[[Tree], Tree] = lambda updates: updates,
-) -> tuple[Tree, Tree]:
-    """Returns the `parameters` and the optimizer's `state` after one update.
-
-    Some optimizers read the `loss`. `change` scales or exchanges the update before it is added.
-    """
-    extra = {} if loss is None else {"value": loss}
-    update = optax.with_extra_args_support(optimizer).update
-    with jax.named_scope("optimizer"):
-        updates, state = update(gradients, state, parameters, **extra)
-        return optax.apply_updates(parameters, change(updates)), state
 
 
 def _by_path(function: Callable[[Tree, Tree], Tree], tree: Tree, other: Tree) -> Tree:

@@ -10,6 +10,7 @@ from flax import linen, nnx
 from jax.extend.core import Jaxpr, Literal
 
 from research.base import Tree
+from research.methods.state import TrainState, without_shardings
 from research.models.wrapping.effects import (
     count_draws,
     mapped_axes,
@@ -21,7 +22,6 @@ from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.whole_steps.model_checks import has_checks
-from research.recipe.state import TrainState, without_shardings
 
 
 class Traits(NamedTuple):

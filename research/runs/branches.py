@@ -33,7 +33,8 @@ from research.hosts.group.processes import barrier, count, is_first, on_process_
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.privacy.origins import without_ledger
-from research.recipe.state import as_weights
+from research.recipe.evaluation.one_model import evaluator_of
+from research.recipe.model import as_weights
 from research.run_folder.opening import locked, newest_folder
 from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage import digests
@@ -514,7 +515,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     with jax.set_mesh(old.mesh):
         if old.engine.is_ensemble:
             inform("the parent is an ensemble, and this branch continues one of its members")
-            parameters = old.engine.parameters(old.state)
+            parameters = evaluator_of(old.engine).parameters(old.state)
         else:
             parameters = _mean(old.engine, old.state.parameters)
         buffers = buffers_of(stored_modules(old.engine, old.state)[0])

@@ -66,6 +66,7 @@ def load_and_export(folder: Path) -> None:
     from research.experiment import Experiment, HuggingFace, LoRA, MeshConfig, TextConfig
     from research.models import huggingface
     from research.models.wrapping.lora import unmerged
+    from research.recipe.evaluation.one_model import evaluator_of
     from research.runs.preparation.prepare import prepare
 
     mesh = MeshConfig(data=1, fsdp=processes.count())
@@ -77,7 +78,7 @@ def load_and_export(folder: Path) -> None:
     with jax.set_mesh(setup.mesh):
         jax.block_until_ready(engine.single.built.frozen.values)
         loaded = peak()
-        parameters = unmerged(engine.model(setup.training.programs.init()))
+        parameters = unmerged(evaluator_of(engine).model(setup.training.programs.init()))
     huggingface.export(model.config(), setup.data.specification, parameters, folder / "export")
     print(json.dumps({"loading": loaded, "export": peak()}), flush=True)
 

@@ -27,10 +27,10 @@ from jax.sharding import make_single_device_sharding
 
 import research
 from research.algorithms import FedAvg
-from research.algorithms.around_step import AlgorithmStep
 from research.base import Tree
 from research.cost.topology import compiling_for
 from research.hosts.system.hardware import GPUS
+from research.methods.around_step import AlgorithmStep
 from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.step_time import step_time
 

@@ -10,9 +10,9 @@ import pytest
 
 from research import SGD, Experiment, Stepper
 from research.algorithms import FedAvg, LocalSGD
-from research.algorithms.integer_state import as_summand, from_mean, mean_of_rows
 from research.data import IID
 from research.errors import UserError
+from research.methods.integer_means import as_summand, from_mean, mean_of_rows
 
 X = np.ones((2, 64), "float32")
 W = np.zeros(64, "float32")

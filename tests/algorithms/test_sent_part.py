@@ -7,7 +7,6 @@ import pytest
 import research
 from research.aggregation import Median
 from research.algorithms import AsyncSGD, DiLoCo, FedAvg, Scaffold, StreamingDiLoCo
-from research.algorithms.sent_part import SentPart
 from research.data import IID
 
 HEAD = 4 * (7 * 10 + 10)
@@ -77,5 +76,5 @@ def shrink(module, context):
 
 def test_what_after_step_changes_is_sent():
     training = training_of(DiLoCo(), after_step=shrink, rate_factors={"output": 0})
-    frozen = SentPart.of(training.engine.single).frozen
+    frozen = training.engine.single.sent.frozen
     assert [*map(jax.tree_util.keystr, frozen)] == ["['output']['bias']"]

@@ -17,14 +17,8 @@ from research.cost.expected_communication import STATISTICS, TOLERANCE, expected
 from research.cost.step import Step
 from research.experiment import SGD, MeshConfig
 from research.parallel.compiling.collectives import collectives
-from tests.laws.algorithms import (
-    ASYNCHRONOUS,
-    ENSEMBLES,
-    FEDERATED,
-    REPLICATED,
-    Row,
-    over_places,
-)
+from research.recipe.evaluation.one_model import evaluator_of
+from tests.laws.algorithms import ASYNCHRONOUS, ENSEMBLES, FEDERATED, REPLICATED, Row, over_places
 from tests.laws.models import MODELS, SMALL
 from tests.laws.run import Run
 from tests.laws.sent import SCALARS, Sent, all_collectives, over_replica, sent_over_replica
@@ -167,7 +161,7 @@ def test_the_bytes_that_are_logged_are_those_of_the_model() -> None:
     run = Run(MODELS["mlp"], MeshConfig(replica=2, data=1, fsdp=2), algorithm)
     with jax.set_mesh(run.mesh):
         state = run.training.programs.init()
-        one = sum(leaf.size for leaf in jax.tree.leaves(run.engine.parameters(state)))
+        one = sum(leaf.size for leaf in jax.tree.leaves(evaluator_of(run.engine).parameters(state)))
         logged = [run.training.extra_metrics(step, state) for step in range(1, 10)]
     whole = 4 * one * 2 * 3 / 4
     # Gradients in steps 1 and 2, parameters after 5 and 8: of 4 replicas, wherever they are.

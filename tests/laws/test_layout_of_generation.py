@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from research.models.sampling.generation import Decoding, Generator, Sampling, keys_of_texts
+from research.recipe.evaluation.one_model import evaluator_of
 from tests.laws.models import MESHES, MODELS
 from tests.laws.run import Run
 
@@ -21,7 +22,7 @@ def text(name: str, mesh: str | None) -> np.ndarray:
     run = Run(MODELS[name], MESHES[mesh] if mesh else None)
     with jax.set_mesh(run.mesh):
         state = run.training.programs.init()
-        generator = Generator(run.engine.model, run.engine.single.jit)
+        generator = Generator(evaluator_of(run.engine).model, run.engine.single.jit)
         keys = keys_of_texts(jax.random.key(0), len(PROMPTS))
         new = generator.sliding_pieces(state, PROMPTS, 24, (16, 16), keys, Decoding(Sampling(1.0)))
         return np.concatenate(list(new), axis=1)

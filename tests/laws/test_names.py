@@ -26,9 +26,7 @@ from research.algorithms import (
 from research.algorithms.federated.engine.base import ClientPrivacy
 from research.errors import UserError
 from research.optimizers import OwnOptimizer, ScheduledOptimizer, groups_by_name
-from research.recipe.evaluation.one_model import (
-    exported_parameters,
-)
+from research.recipe.evaluation.one_model import evaluator_of
 from research.recipe.findings import findings
 from tests.laws.run import RELATIVE
 
@@ -266,7 +264,7 @@ def test_a_schedule_free_optimizer_evaluates_the_average_of_only_its_layers():
             y = optax.apply_updates(y, updates)
         x = optax.contrib.schedule_free_eval_params(theirs, y)
         x["layers"][1] = w["layers"][1]
-        return exported_parameters(single, single.trained(state), state.buffers), x
+        return evaluator_of(setup.training.engine).parameters(state), x
 
     with jax.set_mesh(setup.mesh):
         found, expected = jax.jit(evaluated)(single.init())

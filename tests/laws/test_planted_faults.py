@@ -16,10 +16,11 @@ from research.algorithms.private.engine import clipping
 from research.communication import Replicas
 from research.errors import UserError
 from research.experiment import Experiment
+from research.methods import stack
 from research.models.parameters import without_model
 from research.parallel.gradients import step as passes
 from research.parallel.kernels import embedding_lookup
-from research.recipe import RunStep, stack
+from research.recipe import RunStep
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 from tests.laws import (
     test_communication,

@@ -19,10 +19,11 @@ import research
 from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, FedAvg
 from research.data import IID
 from research.errors import UserError
+from research.methods.state import without_shardings
 from research.models.sampling.generation import Sampling
 from research.models.wrapping import any_module
 from research.recipe import loss as module_loss
-from research.recipe.state import without_shardings
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.results.sample import read_tokenizer, sample
@@ -87,7 +88,9 @@ def test_a_step_and_a_prediction_equal_those_of_plain_flax(name, fixed_noise):
         fixed_noise()
         after, metrics = programs_of(engine).step(before, batch)
         fixed_noise()
-        outputs = engine.single.jit(lambda state, x: engine.model(state)(x))(after, batch["inputs"])
+        outputs = engine.single.jit(lambda state, x: evaluator_of(engine).model(state)(x))(
+            after, batch["inputs"]
+        )
     loss, gradients, *expected = plain_results(
         name, setup.data.specification, before, batch, fixed_noise
     )

@@ -5,7 +5,7 @@ The reference is a plain list of layers, in which no array is stacked.
 
 import re
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 
 import jax
 import jax.numpy as jnp
@@ -28,9 +28,7 @@ from research.algorithms import (
 from research.communication import QSGD, Int8, PowerSGD, Sign, TopK
 from research.errors import UserError
 from research.optimizers import OwnOptimizer, groups_by_name, matrix_dimensions
-from research.recipe.evaluation.one_model import (
-    exported_parameters,
-)
+from research.recipe.evaluation.one_model import evaluator_of
 from tests.laws.run import RELATIVE
 
 WIDTH, LAYERS = 16, 4
@@ -244,9 +242,7 @@ def updated(optimizer, **settings):
         state = single.init()
         program = jax.jit(update, out_shardings=single.shardings).lower(state).compile()
         state = program(program(state))
-        parameters = jax.tree.leaves(
-            jax.jit(partial(exported_parameters, single))(state.parameters, state.buffers)
-        )
+        parameters = jax.tree.leaves(jax.jit(evaluator_of(setup.training.engine).parameters)(state))
     return np.concatenate([*map(np.ravel, parameters)]), program.as_text(), state.optimizer
 
 

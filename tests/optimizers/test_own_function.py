@@ -18,6 +18,7 @@ from research.errors import UserError
 from research.experiment import SGD, Experiment, MeshConfig
 from research.optimizers import Muon, Optax, OwnOptimizer, matrix_dimensions
 from research.optimizers.groups import groups_by_name, name_of
+from research.recipe.evaluation.one_model import evaluator_of
 from research.tools.cli.options import override
 from tests.laws.algorithms import BUDGET, EPOCHS
 from tests.laws.models import MODELS, SMALL
@@ -213,7 +214,7 @@ def test_a_schedule_free_optimizer_evaluates_the_average_of_its_iterates() -> No
     trace = here.trace(here.init(), 3)
     iterates = [step.state.optimizer.z["output"]["kernel"] for step in trace]
     with jax.set_mesh(here.mesh):
-        found = here.engine.parameters(here.state)["output"]["kernel"]
+        found = evaluator_of(here.engine).parameters(here.state)["output"]["kernel"]
     np.testing.assert_allclose(found, np.mean(iterates, axis=0), rtol=1e-4, atol=1e-6)
     assert np.abs(found - trace[-1].state.parameters["output"]["kernel"]).max() > 1e-4
     with pytest.raises(UserError, match="a schedule-free optimizer evaluates other parameters"):

@@ -13,12 +13,11 @@ from flax import linen, nnx
 from research.communication.collective import on_devices
 from research.errors import UserError
 from research.losses.fit import fitting_loss
+from research.methods.engine import Engine
 from research.models.wrapping import concrete_values
 from research.models.wrapping.any_module import forward
 from research.models.wrapping.building import abstract_module
-from research.recipe.evaluation.one_model import (
-    predictor,
-)
+from research.recipe.evaluation.one_model import Evaluator
 from tests.conftest import USUAL_INSTALLED
 from tests.own_models.axes import TOKENS, VOCABULARY, Built, run_step_of, token_batch
 
@@ -91,10 +90,8 @@ def test_the_module_is_that_of_plain_flax(name):
 
     single, tokens = run_step_of(Built(watched), {"fsdp": 2}), token_batch(2)["inputs"]
     with jax.set_mesh(single.mesh):
-        state = single.init()
-        outputs = single.jit(lambda *arrays: predictor(single, *arrays)(tokens))(
-            state.parameters, state.buffers
-        )
+        model_of = Evaluator(Engine(single)).model
+        outputs = single.jit(lambda state: model_of(state)(tokens))(single.init())
     plain = make(nnx.Rngs(jax.random.fold_in(jax.random.key(0), 0)))
     np.testing.assert_allclose(outputs, plain(tokens), atol=1e-5)
     assert all(traced) == (name in OF_CONSTANTS)  # only then no device has the whole model

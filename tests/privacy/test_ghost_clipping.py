@@ -10,11 +10,11 @@ from research.algorithms import DPSGD
 from research.algorithms.private.engine import mechanism
 from research.algorithms.private.engine.clipping import gradient_of_objective, per_example
 from research.losses import Totals
+from research.methods.state import Sums
 from research.models.model import Extras
 from research.privacy import Groups, ghost_clipping
 from research.privacy.factoring import with_factors
 from research.privacy.ghost_clipping import Factored, squared_norms, weighted_sum
-from research.recipe import Sums
 
 RANDOM = np.random.default_rng(0)
 TOKENS = RANDOM.integers(-2, 9, (3, 5))  # a table of 7 rows lacks some of these

@@ -30,22 +30,18 @@ import numpy as np
 
 from research.algorithms.asynchronous.engine.base import AsynchronousAlgorithm
 from research.algorithms.asynchronous.engine.virtual_time import Durations, durations_of
-from research.algorithms.engine import Engine
-from research.algorithms.sent_part import SentPart
 from research.algorithms.setup import Setup
 from research.base.configuration import NonNegativeInt, multiples_near
 from research.data.source import weighted
 from research.errors import UserError
+from research.methods.engine import Engine
+from research.methods.fixed_parameters import SentPart
+from research.methods.state import Batch, StepMetrics, TrainState
+from research.models.model import num_rows
 from research.optimizers import Optimizer
 from research.parallel.spmd.layout import constrain
 from research.parallel.spmd.mesh import MeshConfig
-from research.recipe import (
-    Batch,
-    RunStep,
-    StepMetrics,
-    TrainState,
-    num_rows,
-)
+from research.recipe import RunStep
 
 
 @dataclass(frozen=True)
@@ -72,13 +68,13 @@ class BackupWorkers(AsynchronousAlgorithm):
     def engine(self, setup: Setup) -> "BackupWorkersEngine":
         single = setup.run_step()
         needed = self.workers - self.backup
-        sent = SentPart.of(single)
+        sent = single.sent
         round_trip = self.round_trip_seconds(2 * sent.size(single.shards))
         timeline = BackupTimeline(self.durations, self.workers, needed, setup.seed, round_trip)
         return BackupWorkersEngine(single, timeline, sent)
 
 
-class BackupWorkersEngine(Engine):
+class BackupWorkersEngine(Engine[RunStep]):
     """The engine of one model whose steps ignore late workers. Each worker has consecutive
     rows of the batch."""
 

@@ -19,8 +19,9 @@ from dataclasses import dataclass
 
 import jax.numpy as jnp
 
+from research.algorithms.asynchronous.decoupled_diloco import average_updates
 from research.algorithms.asynchronous.engine.base import LocalStepAlgorithm
-from research.algorithms.asynchronous.engine.parameter_server import UpdateRule, average_updates
+from research.algorithms.asynchronous.engine.parameter_server import UpdateRule
 from research.algorithms.asynchronous.engine.virtual_time import MergePolicy
 from research.base.configuration import Decay, PositiveFloat, PositiveInt
 

@@ -19,13 +19,21 @@ directions of updates separately. If M updates are orthogonal, its Δ̄ is √M 
 mean.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
+import jax
 import jax.numpy as jnp
 
 from research.algorithms.asynchronous.engine.base import LocalStepAlgorithm
-from research.algorithms.asynchronous.engine.parameter_server import UpdateRule, average_updates
+from research.algorithms.asynchronous.engine.parameter_server import (
+    Update,
+    UpdateRule,
+    UpdateServer,
+)
 from research.algorithms.asynchronous.engine.virtual_time import MergePolicy
+from research.algorithms.replicated.diloco import outer_step
+from research.base import Tree
 from research.base.configuration import Decay, NonNegativeFloat, PositiveFloat, PositiveInt
 from research.errors import UserError
 from research.optimizers import Optimizer
@@ -64,3 +72,38 @@ class DecoupledDiLoCo(LocalStepAlgorithm):
         return average_updates(
             lambda staleness: jnp.float32(1), self.outer_learning_rate, self.outer_momentum
         )
+
+
+def average_updates(
+    weight: Callable[[jax.Array], jax.Array], learning_rate: float, momentum: float
+) -> UpdateRule:
+    """Returns the rule that averages M updates, and then takes an outer step with Nesterov
+    momentum:
+
+    Δ̄ = 1/M · Σ_k s(τ_k)·(w_k' - w_k)             s = `weight`
+    m ← μ·m + Δ̄                                   μ = `momentum`
+    w̃ ← w̃ - η·(Δ̄ + μ·m)                           η = `learning_rate`
+    """
+
+    def init(parameters: Tree) -> UpdateServer:
+        zeros = jax.tree.map(jnp.zeros_like, parameters)
+        return UpdateServer(parameters, zeros if momentum else (), zeros)
+
+    def receive(server: UpdateServer, update: Update) -> tuple[UpdateServer, Tree]:
+        scale = weight(update.staleness)
+        total = jax.tree.map(
+            lambda t, start, w: t + scale.astype(t.dtype) * (start - w),
+            server.total,
+            update.fetched,
+            update.parameters,
+        )
+        return server._replace(total=total), update.parameters
+
+    def merge(server: UpdateServer, count: jax.Array) -> UpdateServer:
+        mean = jax.tree.map(lambda t: t / jnp.maximum(count, 1).astype(t.dtype), server.total)
+        parameters, velocity = outer_step(
+            server.parameters, server.velocity, mean, learning_rate, momentum
+        )
+        return UpdateServer(parameters, velocity, jax.tree.map(jnp.zeros_like, server.total))
+
+    return UpdateRule(init, receive, merge)

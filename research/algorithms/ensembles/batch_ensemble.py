@@ -33,12 +33,8 @@ from flax import nnx
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.ensembles.engine import (
-    ACTIVE,
-    EnsembleEngine,
-    Member,
-    SideBySideEnsemble,
-)
+from research.algorithms.ensembles.base import SideBySideEnsemble
+from research.algorithms.ensembles.engine import ACTIVE, EnsembleEngine, Member
 from research.algorithms.replicated.engine.rule import ScheduledMessages, always, expected_of
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
@@ -48,14 +44,15 @@ from research.communication.message import Expected, of_leaves, sent
 from research.data.sampling.members import MemberData
 from research.errors import UserError
 from research.losses.loss import mean_loss
+from research.methods.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
+from research.methods.state import Batch, StepMetrics, Sums, TrainState
 from research.models import CifarResNetConfig, CNNConfig, LinearConfig, MLPConfig, ResNetConfig
 from research.models.wrapping.building import ShardedModel
 from research.optimizers.optimizer import SKIPPED_IN_STEP, unless_skipped
 from research.parallel.spmd.layout import abstract
 from research.parallel.weight_rules.optimizer_sharding import state_shardings
-from research.recipe import Batch, RunStep, StepMetrics, Sums, TrainState, key_of_model
+from research.recipe import RunStep, key_of_model
 from research.recipe.evaluation.combination import Combination
-from research.recipe.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
 
 SHARED, ROWS, COLUMNS, VECTORS = "shared", "rows", "columns", "member_vectors"
 """Parts of the parameters: W, r, s, and the vectors of each member."""
@@ -201,7 +198,7 @@ class BatchEnsembleEngine(EnsembleEngine):
             def gradients(number: jax.Array, member: Member, batch: Batch) -> Any:
                 return self._gradients(step, shared, number, member, batch)
 
-            of_shared, of_members, buffers, sums = map_models(self._schedule, gradients, *members)
+            of_shared, of_members, buffers, sums = map_models(self.schedule, gradients, *members)
             return jax.tree.map(self._sum_over_members, (of_shared, sums)), (of_members, buffers)
 
         split = self._member_indexes(), members, batch
@@ -238,7 +235,7 @@ class BatchEnsembleEngine(EnsembleEngine):
 
     # The common interface -------------------------------------------------------------------------
 
-    def _split(self, state: BatchEnsembleState) -> tuple[Tree, Member]:
+    def split(self, state: BatchEnsembleState) -> tuple[Tree, Member]:
         return self._parts(self.single.trained(state), state.buffers)
 
     def _parts(self, parameters: Tree, buffers: Tree) -> tuple[Tree, Member]:
@@ -246,15 +243,11 @@ class BatchEnsembleEngine(EnsembleEngine):
         frozen_at = jnp.full((self.count,), ACTIVE, jnp.int32)
         return parameters[SHARED], Member(own, buffers, (), frozen_at)
 
-    def _model_of(self, shared: Tree, member: Member) -> tuple[Tree, Tree]:
+    def model_of(self, shared: Tree, member: Member) -> tuple[Tree, Tree]:
         return self._merged({SHARED: shared, **member.parameters}), member.buffers
 
     def _merged(self, parts: Tree) -> Tree:
         return self.single.layout.layers.stored(merge_parameters(parts))
-
-    def parameters(self, state: BatchEnsembleState) -> Tree:
-        """Returns the parameters of member 0, in the layout of the model."""
-        return self.single.layout.layers.listed(self._first_model(state)[0])
 
     def extra_metrics(self, step: int, state: BatchEnsembleState) -> dict[str, Any]:
         """Returns the bytes that a device sends: `bytes_sent` per step, and `bytes_sent_total` in

@@ -39,13 +39,8 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
-from research.algorithms.algorithm import PrivacyNeeds
-from research.algorithms.ensembles.engine import (
-    ACTIVE,
-    EnsembleEngine,
-    Member,
-    SideBySideEnsemble,
-)
+from research.algorithms.ensembles.base import SideBySideEnsemble
+from research.algorithms.ensembles.engine import ACTIVE, EnsembleEngine, Member
 from research.algorithms.ensembles.step import EnsembleStep
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
@@ -56,6 +51,9 @@ from research.communication.collective import SPLIT, on_devices
 from research.data.sampling.members import MemberData
 from research.errors import UserError
 from research.losses.loss import mean_loss
+from research.methods.method import PrivacyNeeds
+from research.methods.stack import Schedule, map_models, replica_at, stacked_sharding
+from research.methods.state import Batch, StepMetrics, TrainState
 from research.models.model import override_dropout
 from research.models.optional_methods import HasMaskableUnits
 from research.models.wrapping.own_collectives import without_manual_axes
@@ -66,10 +64,9 @@ from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.jit import Jit
 from research.parallel.weight_rules.optimizer_sharding import placed_state
-from research.recipe import Batch, RunStep, StepMetrics, TrainState, key_of_model
+from research.recipe import RunStep, key_of_model
 from research.recipe.evaluation.combination import Combination
 from research.recipe.objectives import Turns
-from research.recipe.stack import Schedule, map_models, replica_at, stacked_sharding
 
 Values = dict[str, Any]
 """Hyperparameters by name: float32 arrays [members], or [] for one member."""
@@ -326,7 +323,7 @@ class DeepEnsembleEngine(EnsembleEngine):
             return Member(parameters, buffers, optimizer, jnp.int32(ACTIVE))
 
         def on_device(weights: Tree, *members: Tree) -> Member:
-            return map_models(self._schedule, partial(initialize, weights), *members)
+            return map_models(self.schedule, partial(initialize, weights), *members)
 
         values = self.hyperparameters.values
         members = on_devices(on_device, (weights,), self._member_indexes(), values)
@@ -339,7 +336,7 @@ class DeepEnsembleEngine(EnsembleEngine):
             step: jax.Array, numbers: jax.Array, values: Values, members: Member, batch: Batch
         ) -> tuple[Member, StepMetrics]:
             inputs = (numbers, values, members.parameters, members.buffers, batch)
-            gradients = map_models(self._schedule, partial(self._gradients, step), *inputs)
+            gradients = map_models(self.schedule, partial(self._gradients, step), *inputs)
             # The updates of all members are computed as one batch, for any schedule.
             return jax.vmap(partial(self._update, step))(values, members, gradients)
 

@@ -27,24 +27,20 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import NamedSharding
 
-from research.algorithms.ensembles.engine import (
-    ACTIVE,
-    EnsembleAlgorithm,
-    EnsembleEngine,
-    EnsembleTraining,
-    Member,
-)
+from research.algorithms.ensembles.base import EnsembleAlgorithm, EnsembleTraining
+from research.algorithms.ensembles.engine import ACTIVE, EnsembleEngine, Member
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
 from research.communication.collective import SPLIT
 from research.communication.message import Expected, expected_sum
 from research.data import Batches
+from research.methods.stack import model_at, stack_copies, stacked_sharding, with_model_at
+from research.methods.state import Batch, StepMetrics, TrainState
 from research.optimizers import with_learning_rate
 from research.parallel.spmd.layout import abstract, bytes_per_device, shared_batch
-from research.recipe import Batch, RunStep, StepMetrics, TrainState
+from research.recipe import RunStep
 from research.recipe.evaluation.combination import Combination
-from research.recipe.stack import model_at, stack_copies, stacked_sharding, with_model_at
 
 NOT_STARTED = 0
 """Value of `frozen_at` for a member that has not started."""

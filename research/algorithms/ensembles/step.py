@@ -8,18 +8,18 @@ from typing import NoReturn
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import traced_creation
 from research.algorithms.replicated.engine.rule import Rule, unchanged
 from research.algorithms.replicated.engine.step import ReplicatedStep
-from research.algorithms.step_state import State
 from research.base import Tree
 from research.errors import UserError
+from research.methods.around_step import traced_creation
+from research.methods.method import Method
+from research.methods.stack import Schedule, replica_at
+from research.methods.step_state import State
 from research.parallel.jaxprs.strict_flags import lifting_flags
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.initial_state import Creation
 from research.parallel.steps.jit import Jit
-from research.recipe.stack import Schedule, replica_at
 
 NO_EXCHANGE = Rule(
     init=lambda parameters: (),
@@ -34,7 +34,7 @@ class EnsembleStep(ReplicatedStep):
 
     _copies_name = "members"
 
-    def __init__(self, step: Jit, algorithm: Algorithm, schedule: Schedule | None):
+    def __init__(self, step: Jit, algorithm: Method, schedule: Schedule | None):
         super().__init__(step, algorithm, lambda *_: NO_EXCHANGE, schedule, drops=False)
 
     def init(self, create: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:

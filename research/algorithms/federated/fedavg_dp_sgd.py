@@ -25,18 +25,18 @@ import numpy as np
 
 from research.algorithms.federated.engine.base import AggregationSettings
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy, subkey
+from research.algorithms.federated.engine.local_training import training_of
 from research.algorithms.federated.engine.method import (
     Client,
     ClientUpdate,
     LocalResult,
-    LocalTraining,
     difference,
 )
 from research.base.configuration import PositiveInt
 from research.data import Cohorts
+from research.methods.fixed_parameters import zeros_if_fixed
+from research.methods.state import TrainState
 from research.privacy import gaussian
-from research.recipe import TrainState
-from research.recipe.gradient_average import zeros_if_fixed
 
 
 @dataclass(frozen=True)
@@ -55,8 +55,8 @@ class FedAvgDPSGD(AggregationSettings, ExamplePrivacy):
 
     def client_update(self, client: Client) -> ClientUpdate:
         """Trains client k by DP-SGD. It sends `delta`, which is averaged over the clients."""
-        (z, q, _), training = self.event(), client.training
-        assert isinstance(training, LocalTraining)
+        z, q, _ = self.event()
+        training = training_of(client)
 
         def step(i: jax.Array, state: Any) -> Any:
             w, optimizer_state, metrics = state

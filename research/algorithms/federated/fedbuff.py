@@ -52,7 +52,7 @@ from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare
-from research.recipe import Batch
+from research.methods.state import Batch
 
 ARRIVAL_ORDER = 2**32
 """Second word of the random key for the order of arrivals, which no other use of the seed has."""

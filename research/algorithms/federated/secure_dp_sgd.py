@@ -40,6 +40,7 @@ from research.algorithms.federated.engine.example_privacy import (
     PrivateClientRound,
     subkey,
 )
+from research.algorithms.federated.engine.local_training import training_of
 from research.algorithms.federated.engine.method import AVERAGING, Client, ClientUpdate, LocalResult
 from research.algorithms.federated.engine.run_round import RoundOfRun
 from research.algorithms.setup import Setup
@@ -94,7 +95,7 @@ class SecureDPSGD(ExamplePrivacy):
             ]
             return jax.tree.unflatten(structure, sums)
 
-        x = client.training.model.lists.unstacking(noisy)(s.gradients)
+        x = training_of(client).model.lists.unstacking(noisy)(s.gradients)
         return ClientUpdate(LocalResult(w, client.buffers, s.metrics), x, state=client.state)
 
     def grid(self, size: int) -> Grid:

@@ -35,14 +35,12 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from research.algorithms.private.engine.base import PrivateAlgorithm
-from research.algorithms.private.engine.step import PrivateStep
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare
 from research.data import CyclicBatches, Dataset, PoissonBatches, Source
 from research.errors import UserError
 from research.optimizers import Optimizer
 from research.parallel.spmd.mesh import MeshConfig
-from research.parallel.steps.jit import Jit
 from research.privacy import Budget, Event, Plan, StepKeys
 
 
@@ -72,9 +70,6 @@ class DPFTRL(PrivateAlgorithm):
 
     def num_bands(self) -> int:
         return self.bands
-
-    def around(self, step: Jit) -> PrivateStep:
-        return PrivateStep(step, self)
 
     def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
         super().check(mesh, optimizer, batch_size)

@@ -31,10 +31,8 @@ from dataclasses import dataclass
 
 from research.algorithms.private.engine.base import PrivateAlgorithm
 from research.algorithms.private.engine.mechanism import Mechanism
-from research.algorithms.private.engine.step import PrivateStep
 from research.base.configuration import InnerShare, PositiveFloat, choices
 from research.data import PoissonBatches, Source
-from research.parallel.steps.jit import Jit
 from research.privacy import Event, Plan, Quantile, StepKeys
 
 
@@ -80,9 +78,6 @@ class DPSGD(PrivateAlgorithm):
         self, source: Source, event: Event, rows: int, microbatches: int, keys: StepKeys
     ) -> PoissonBatches:
         return PoissonBatches(source, event.sampling_probability, rows, microbatches, keys.sampling)
-
-    def around(self, step: Jit) -> PrivateStep:
-        return PrivateStep(step, self)
 
     def mechanism(self, plan: Plan, keys: StepKeys) -> Mechanism:
         mechanism, adaptive = super().mechanism(plan, keys), self.adaptive_clip

@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
-from research.algorithms.engine import Engine
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training, on_shared_batches
+from research.methods.engine import Engine
 from research.parallel.rewrites.offload import Offload
+from research.recipe import RunStep
 
 
 @dataclass(frozen=True)
@@ -28,7 +29,7 @@ class Synchronous(AuditableAlgorithm):
         return on_shared_batches(setup, engine, kind=AuditableTraining)
 
 
-class SynchronousEngine(Engine):
+class SynchronousEngine(Engine[RunStep]):
     """The engine of one model, which gets the whole batch."""
 
     takes_turns = takes_any_batch = takes_inputs = True

@@ -20,7 +20,7 @@ import numpy as np
 from safetensors.numpy import load, save
 
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
-from research.algorithms.asynchronous.engine.server import ServerEngine
+from research.algorithms.asynchronous.engine.processes import ProcessEngine
 from research.base import Tree
 from research.deployment.actors.server import Answer, Lease, Push
 from research.deployment.actors.server_run import SentOpening, ServerRun
@@ -179,7 +179,7 @@ class WorkerProcess:
         training, algorithm = run.training, run.experiment.algorithm
         engine, layout = training.engine, training.batch_layout
         assert isinstance(algorithm, ParameterServerAlgorithm)
-        assert isinstance(engine, ServerEngine)
+        assert isinstance(engine, ProcessEngine)
 
         def batch(step: int) -> dict[str, jax.Array]:
             return layout.place(training.batches.rows(step, layout.local_rows))

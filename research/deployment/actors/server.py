@@ -22,7 +22,7 @@ worker's push. If the worker is lost, the steps return to the queue, and the nex
 So each batch is used exactly once.
 
 The pushes update `ServerModel`. It uses the same functions as a simulation in virtual time
-(`ServerEngine`). It knows neither the time nor which workers are alive.
+(`ProcessEngine`). It knows neither the time nor which workers are alive.
 """
 
 import heapq
@@ -34,7 +34,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.asynchronous.engine.server import ServerEngine
+from research.algorithms.asynchronous.engine.processes import ProcessEngine
 from research.algorithms.asynchronous.engine.virtual_time import MergePolicy, staleness_metrics
 from research.base import Tree
 
@@ -90,7 +90,7 @@ class Push(NamedTuple):
 class ServerModel:
     """The server's arrays, and the parameters of each worker."""
 
-    def __init__(self, engine: ServerEngine, state: Any):
+    def __init__(self, engine: ProcessEngine, state: Any):
         """`state` is the initial state of the algorithm, or that of a checkpoint."""
         self._engine = engine
         self._server = state.server

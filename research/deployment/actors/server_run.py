@@ -18,7 +18,7 @@ from typing import Any
 
 import jax
 
-from research.algorithms.asynchronous.engine.server import ServerEngine
+from research.algorithms.asynchronous.engine.processes import ProcessEngine
 from research.base.masking import masked_command
 from research.base.paths import with_absolute_paths
 from research.deployment.actors.server import (
@@ -34,11 +34,7 @@ from research.hosts.group.stopping import StopRequest
 from research.run_folder.progress import ProgressReport
 from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.json_files import read_json
-from research.run_folder.storage.logs.metrics import (
-    JsonLines,
-    Record,
-    remove_records_after,
-)
+from research.run_folder.storage.logs.metrics import JsonLines, Record, remove_records_after
 from research.run_folder.storage.remote_runs import read_file
 from research.run_folder.storage.risk_records import accepting_in, record_risks
 from research.runs.loop.hooks import ActiveRun
@@ -115,7 +111,7 @@ class _ServerLoop(ActiveRun):
     def serve(self, on_applied: Callable[[AppliedPush], None]) -> None:
         """Hands the restored state to the server."""
         engine, path = self.training.engine, self.folder.path
-        assert isinstance(engine, ServerEngine)
+        assert isinstance(engine, ProcessEngine)
         (path / "server").mkdir(exist_ok=True)
         saved = read_json(path / f"server/{self.step}.json")  # empty if no server has saved it
         queue = saved.get("queue", {"first": self.step})
@@ -202,7 +198,7 @@ class ServerRun:
         with accepting_in(opening.folder.path, opening.given.run.accept) as met:
             setup = opening.prepare(prepare_for_workers)
         setup.training.has_examples = False
-        assert isinstance(setup.training.engine, ServerEngine)
+        assert isinstance(setup.training.engine, ProcessEngine)
         self.engine = setup.training.engine
         model = self.engine.single.abstract_state
         self.message_arrays = self.engine.sent.take(model.parameters), model.buffers

@@ -6,16 +6,16 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.asynchronous.engine.server import ServerEngine, WorkerStep
+from research.algorithms.asynchronous.engine.processes import ProcessEngine, WorkerStep
 from research.deployment.actors.server import Lease, Push
+from research.methods.state import Batch
 from research.optimizers.optimizer import SKIPPED_IN_STEP
-from research.recipe import Batch
 
 
 class Worker:
     """A worker with its own mesh and optimizer. Use it within `jax.set_mesh`."""
 
-    def __init__(self, engine: ServerEngine, batch: Callable[[int], Batch]):
+    def __init__(self, engine: ProcessEngine, batch: Callable[[int], Batch]):
         """`batch(step)` returns the batch of a step, on the devices."""
         self._engine, self._batch = engine, batch
         self._optimizer: Any = None  # it starts at the parameters of the first lease

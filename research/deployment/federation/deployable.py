@@ -47,6 +47,7 @@ from research.deployment.federation.submissions import SUBMISSION
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment, MeshConfig, PipelineConfig
 from research.pytorch.hub.configs import ConvertedConfig
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.initial_weights import initial_weights, is_below, pretrained_weights
 from research.runs.preparation.prepare import without_separator
@@ -273,7 +274,7 @@ def _read_weights(place: str, engine: RoundOfRun) -> dict[str, np.ndarray]:
         with own_source(RunFolder.existing(path)):
             run = LoadedRun(RunFolder(path))
             with jax.set_mesh(run.mesh):
-                parameters = run.engine.parameters(run.state)
+                parameters = evaluator_of(run.engine).parameters(run.state)
                 return to_arrays((parameters, getattr(run.state, "buffers", ())))
     if path.suffix == ".safetensors" or is_file(path):
         arrays: Mapping[str, np.ndarray] = load_file(path)

@@ -44,6 +44,7 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.parallel.spmd.mesh import platform
 from research.privacy.secret_file import write_secret
+from research.recipe.evaluation.one_model import evaluator_of
 from research.recipe.objectives import switches_fields
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.hooks import add_metric, attach_folder_features, take_snapshots
@@ -52,11 +53,7 @@ from research.run_folder.recorder import Agenda, Hooks, first_not_finite
 from research.run_folder.storage.arrays.state_checks import NotFinite
 from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
-from research.run_folder.storage.logs.metrics import (
-    Medium,
-    Record,
-    as_result,
-)
+from research.run_folder.storage.logs.metrics import Medium, Record, as_result
 from research.run_folder.storage.saving.checkpoint_reader import NoFiniteCheckpoint
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.timing.pace import NOTABLE
@@ -400,7 +397,7 @@ def results_of(
 ) -> dict[str, float | Medium]:
     """Calls `function` with the trained module. Its random numbers are the same each time."""
     engine, who = setup.training.engine, f"on_evaluation {described(function)}"
-    modules = engine.modules(state)
+    modules = evaluator_of(engine).modules(state)
     infers = switches_fields(engine.single.built.loss, train=False)
 
     def call(held: Any, step: jax.Array, key: jax.Array) -> Any:
@@ -559,7 +556,7 @@ def _sample_text(run: ActiveRun) -> None:
         run.progress.enter("sampling")
         keys = keys_of_texts(jax.random.key(run.config.seed), 1)
         engine = run.training.engine
-        generator = Generator(engine.model, engine.single.jit)
+        generator = Generator(evaluator_of(engine).model, engine.single.jit)
         shortest, _ = context_limits(run.setup.experiment.model, engine.single.built.specification)
         limits = shortest, engine.single.built.specification.shape[0]
         try:

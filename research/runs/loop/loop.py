@@ -29,8 +29,8 @@ from research.errors import Diverged, RunError, UserError
 from research.hosts.group.log import errors_as_warnings, inform, warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import PhaseStopped, stop_point
+from research.methods.state import Batch
 from research.optimizers.optimizer import SKIPPED_IN_STEP
-from research.recipe import Batch
 from research.run_folder.lifecycle import NOT_FINITE, OpenRun
 from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
 from research.run_folder.storage.logs.metrics import Record, kept, remove_records_after
@@ -268,13 +268,15 @@ def end_at_failed_checks(loop: Steps) -> None:
 
 def log_layers(loop: Steps, records: Sequence[Record], probe: Probe | None = None) -> None:
     """Adds the norms of layers and the noise scale to the logged steps that follow `records`."""
-    log = LayerLog(probe or Probe(loop.training.engine), records)
+    engine = loop.training.engine
+    log = LayerLog(probe or Probe(engine), records)
+    costly_metrics = engine.single.jit(engine.costly_metrics)
     samples: list[Sample] = []  # of the last step, if it or the next one is logged
     measured, costly = dict[int, Any](), dict[int, Any]()
 
     def before(batch: Any) -> None:
         if is_recorded(loop.config, step := loop.step + 1):
-            costly[step] = loop.training.engine.costly_metrics(loop.state, batch)
+            costly[step] = costly_metrics(loop.state, batch)
         if any(is_recorded(loop.config, loop.step + ahead) for ahead in (1, 2)):
             is_logged = is_recorded(loop.config, loop.step + 1)
             samples[:] = [log.before(loop.state, batch, *samples[:is_logged])]

@@ -39,6 +39,7 @@ from research.hosts.group.processes import on_process_0, to_host
 from research.hosts.system.device_memory import fetched
 from research.losses.loss import divisor
 from research.losses.objective import at_step
+from research.methods.state import Batch, TrainState
 from research.models.model import Extras, Model, inputs_of
 from research.models.stacks.blocks import change_settings, find_blocks, settings_of
 from research.models.wrapping.any_module import forward
@@ -47,7 +48,6 @@ from research.optimizers.groups import first_match, name_of
 from research.parallel.library.whole_steps.model_checks import ON_CHECK
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import axes_of_dimension, bytes_per_device, path_text
-from research.recipe import Batch, TrainState
 from research.recipe.objectives import totals_of
 
 if TYPE_CHECKING:

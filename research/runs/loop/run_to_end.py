@@ -13,12 +13,10 @@ import jax
 from research.hosts.group.log import errors_as_warnings, log, print_summary, spinner
 from research.hosts.group.processes import count, is_first, on_process_0
 from research.hosts.group.stopping import StopRequest
-from research.hosts.launcher.supervision import (
-    on_explain,
-    report_phase,
-)
+from research.hosts.launcher.supervision import on_explain, report_phase
 from research.parallel.compiling.collectives import collectives, summary
 from research.parallel.spmd.mesh import describe
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.lifecycle import life_of_run
 from research.run_folder.storage.logs.metrics import unlogged_record
 from research.run_folder.storage.outcomes import Outcome
@@ -139,7 +137,7 @@ def _print_introduction(run_setup: RunSetup) -> None:
     mesh, engine = run_setup.mesh, run_setup.training.engine
     # those of a single one of several models
     trained = engine.single.built.own_shapes
-    model = engine.single.jit(engine.parameters).eval_shape(engine.abstract_state)
+    model = engine.single.jit(evaluator_of(engine).parameters).eval_shape(engine.abstract_state)
     devices = f"{mesh.size} {mesh.devices.flat[0].device_kind} device{'s' if mesh.size > 1 else ''}"
     if mesh.size < jax.device_count():
         devices += f" (of {jax.device_count()})"

@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.algorithms.ensembles.predictions import EnsembleEvaluator
 from research.base.configuration import Json
 from research.base.file_status import exists
 from research.data import CyclicBatches, load_data
@@ -74,10 +75,11 @@ def _noisy_labels(experiment: Any, deviation: float, seed: int) -> np.ndarray:
     """Returns the labels that the teachers gave in version 0.1, int32 [examples]."""
     data = load_data(experiment.data)
     teacher: Any = load_teacher(Path(experiment.distillation.teacher), data)
+    predict = EnsembleEvaluator(teacher.engine).predict
     votes = predict_all(
         teacher,
         data.validation,
-        lambda state, batch: count_votes(teacher.engine.predict(state, batch).log_probabilities),
+        lambda state, batch: count_votes(predict(state, batch).log_probabilities),
     )
 
     def noise(example: Any) -> jax.Array:

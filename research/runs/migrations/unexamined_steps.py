@@ -17,11 +17,12 @@ from research.base import Tree
 from research.base.user_code.source import own_parts
 from research.errors import UserError
 from research.experiment import MeshConfig
+from research.methods.state import Batch, TrainState
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.mesh import AXES
 from research.privacy.accounting import CROSSED_DEVICES, UNPROVEN_GHOST
-from research.recipe import Batch, RunStep, TrainState
+from research.recipe import RunStep
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.runs.preparation.privacy_releases import EXAMINED, RELEASES
 from research.runs.preparation.setup import RunSetup

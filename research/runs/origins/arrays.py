@@ -17,6 +17,7 @@ from research.base.user_code.source import own_parts
 from research.experiment import Experiment
 from research.losses import Loss
 from research.losses.objective import ROWS, at_step
+from research.methods.state import Batch, without_shardings
 from research.models.wrapping.building import ONE_DEVICE, traced_module
 from research.models.wrapping.tracing import Trace, outputs_of
 from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer
@@ -30,9 +31,8 @@ from research.privacy.brought_arrays import (
 )
 from research.privacy.origins import Origin
 from research.pytorch.hub.configs import ConvertedImageConfig, ConvertedTextConfig
-from research.recipe import Batch, RunStep
+from research.recipe import RunStep
 from research.recipe.objectives import totals_of
-from research.recipe.state import without_shardings
 from research.runs.origins.settings import TRACED_CODE, TRANSFORMS, given_arrays
 from research.runs.preparation.setup import RunSetup
 

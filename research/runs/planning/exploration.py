@@ -8,7 +8,6 @@ from typing import Any
 
 import jax
 
-from research.algorithms.around_step import AlgorithmStep
 from research.base import Tree
 from research.base.configuration import is_shipped, normalized
 from research.cost.plans import Plan, Planning
@@ -16,6 +15,7 @@ from research.cost.topology import devices_of
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.system.hardware import GPUS, Hardware
+from research.methods.around_step import AlgorithmStep
 from research.models.wrapping.compute import shares_settings
 from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.spmd.mesh import AXES

@@ -17,13 +17,13 @@ import numpy as np
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.stages import Lowered, Wrapped
 
-from research.algorithms.around_step import AlgorithmStep
 from research.base import Tree
 from research.communication.message import Expected
 from research.cost.inspect_program import Choices, Held, StepFacts, read_step
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError, in_one_line
 from research.hosts.system.hardware import GPUS, Hardware
+from research.methods.around_step import AlgorithmStep
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.gradients.planned import ALONE
 from research.parallel.jaxprs.rewriting import warnings_of

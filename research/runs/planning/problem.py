@@ -23,6 +23,7 @@ from research.base.configuration import is_shipped, option_name
 from research.data import Dataset
 from research.errors import UserError, located
 from research.experiment import Experiment, MeshConfig
+from research.methods.state import Batch
 from research.models.model import Model
 from research.models.parameters import parameter_shardings
 from research.models.specification import Specification
@@ -40,7 +41,6 @@ from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
 from research.parallel.rewrites.order import PassOptions, cost_effects_of
 from research.parallel.spmd.mesh import AXES
-from research.recipe import Batch
 from research.recipe.objectives import totals_of
 from research.runs.preparation.derived_settings import computing_model
 from research.runs.preparation.setup import objective_of

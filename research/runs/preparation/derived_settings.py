@@ -17,6 +17,7 @@ from research.errors import located
 from research.experiment import ComputeConfig, Experiment
 from research.losses import Objective
 from research.losses.objective import ROWS
+from research.methods.state import Batch
 from research.models.model import Model
 from research.models.specification import Specification
 from research.models.stacks.blocks import find_blocks
@@ -35,7 +36,6 @@ from research.parallel.weight_rules.derived_rules import (
 )
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
 from research.recipe.objectives import totals_of
-from research.recipe.state import Batch
 
 
 def computing_model(experiment: Experiment) -> Any:

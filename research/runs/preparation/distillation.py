@@ -14,6 +14,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.algorithms.ensembles.predictions import EnsembleEvaluator
 from research.base.configuration import to_json
 from research.data import Dataset, DistillationData, Source, evaluation_batches
 from research.data.distillation import PATE, Distillation
@@ -27,6 +28,7 @@ from research.parallel.spmd.layout import BatchLayout
 from research.privacy import pld_epsilon
 from research.privacy.accounting import NEIGHBORS
 from research.privacy.votes import count_votes, events_of_labels, noisy_labels
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.privacy_guarantee import report_votes
 from research.runs.preparation.restore import LoadedRun
@@ -71,7 +73,7 @@ def soft_labels(run: Path, dataset: Dataset) -> Example:
     """Returns `soft` float32 [examples, classes]: the teacher's probabilities for the training
     examples. Raises UserError if the teacher was trained on other shapes."""
     teacher = load_teacher(run, dataset)
-    model = teacher.engine.model
+    model = evaluator_of(teacher.engine).model
     soft = predict_all(
         teacher, dataset.train, lambda state, batch: jax.nn.softmax(model(state)(batch["inputs"]))
     )
@@ -93,7 +95,7 @@ def voted_labels(run: Path, dataset: Dataset, distillation: PATE, key: bytes) ->
             "--algorithm.member-data disjoint"
         )
     public, noise = dataset.validation, distillation.noise
-    predict: Any = teacher.engine.predict  # type: ignore[attr-defined]
+    predict = EnsembleEvaluator(teacher.engine).predict
 
     votes = predict_all(
         teacher, public, lambda state, batch: count_votes(predict(state, batch).log_probabilities)

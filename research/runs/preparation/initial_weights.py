@@ -39,7 +39,7 @@ from research.parallel.layer_stacks.rows import PADDING, LayerOrder
 from research.parallel.layer_stacks.stored_parameters import possible_stacks
 from research.pytorch.hub.configs import ConvertedConfig
 from research.recipe import RunStep
-from research.recipe.state import as_weights
+from research.recipe.model import as_weights
 from research.run_folder.storage.arrays.translation import (
     Shape,
     Translation,

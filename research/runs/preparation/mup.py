@@ -19,6 +19,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import inform_once
 from research.losses import Loss, Objective
 from research.losses.objective import ROWS
+from research.methods.state import Batch
 from research.models import TransformerConfig
 from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure
@@ -40,7 +41,7 @@ from research.optimizers.mup.derivation import (
     parametrization_of,
 )
 from research.optimizers.mup.running import RunningMuP
-from research.recipe import Batch, ModelConfig
+from research.recipe import ModelConfig
 from research.recipe.mup import MuP
 from research.recipe.objectives import totals_of
 from research.runs.preparation.derived_settings import computing_model

@@ -22,6 +22,7 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.rows import Layers, positions
 from research.parallel.spmd.mesh import AXES, MeshConfig, default_devices
 from research.privacy.keys import KEY_BYTES, RunSecret
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.arrays.translation import (
     Translation,
     Weights,
@@ -159,7 +160,7 @@ def evaluated_arrays(engine: Engine) -> set[str]:
 
     def trained(weights: Tree, state: Any) -> Tree:
         with frozen.replaced(weights):
-            return engine.parameters(state)
+            return evaluator_of(engine).parameters(state)
 
     def is_copy(name: str) -> bool:
         fields = {*name.split(".")[:2]}
@@ -173,12 +174,12 @@ def evaluated_arrays(engine: Engine) -> set[str]:
 
 
 def stored_modules(engine: Engine, state: Any) -> list[Any]:
-    """Returns `engine.modules(state)`, with `Layers` for the arrays on stages or a host."""
+    """Returns `Evaluator.modules`, with `Layers` for the arrays on stages or a host."""
     single = engine.single
     with jax.set_mesh(engine.mesh):
         has_stacks = single.built.stack.members or single.mesh.shape["stage"] > 1
         if engine.is_ensemble or not (has_stacks or single.plan.offload):
-            return engine.modules(state)
+            return evaluator_of(engine).modules(state)
         parameters, buffers = engine.evaluated(state)
         arrays = by_path(parameters) | by_path(single.built.frozen.values)
         for name, parameter in single.stored_weights().items():
@@ -207,7 +208,7 @@ def given_weights(experiment: Experiment) -> Weights:
             own = nnx.to_pure_dict(nnx.state(module, nnx.Param))
             with jax.set_mesh(run.mesh):
                 if run.experiment.adapter or engine.is_ensemble or run.mesh.shape["stage"] == 1:
-                    own = engine.parameters(run.state)
+                    own = evaluator_of(engine).parameters(run.state)
                 arrays = by_path(own) | by_path(buffers_of(module))
                 shapes, model, orders = shapes_of(arrays), engine.single.stored_weights(), {}
                 for name, parameter in model.items():  # the stacks stay on their stages

@@ -17,13 +17,7 @@ import jaxlib
 from flax import nnx
 
 from research.algorithms import Algorithm, Setup, Training
-from research.algorithms.algorithm import AS_TWO_PARTS, refuse_complex
-from research.algorithms.own_loss import (
-    SummedLoss,
-    TreeLoss,
-    TreeModel,
-    shared_seeds,
-)
+from research.algorithms.own_loss import SummedLoss, TreeLoss, TreeModel, shared_seeds
 from research.algorithms.own_optimizer import on_user_tree
 from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.base import Tree
@@ -42,6 +36,7 @@ from research.losses.function import FunctionLoss
 from research.losses.means import Count
 from research.losses.objective import ROWS, FunctionObjective
 from research.losses.preferences import has_pairs
+from research.methods.method import AS_TWO_PARTS, refuse_complex
 from research.models.decoder.matmuls import with_chosen_matmuls
 from research.models.model import Model
 from research.models.specification import Specification

@@ -13,12 +13,13 @@ from functools import cache
 from typing import cast
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.engine import Engine
 from research.algorithms.programs import EVALUATE, INIT, STEP
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base.configuration import is_in_package
 from research.hosts.group.log import silenced
+from research.methods.engine import Engine
+from research.recipe import RunStep
 
 
 def share_programs(
@@ -36,7 +37,7 @@ def share_programs(
     other_loss = _with_other_floats(setup.loss, factors)
 
     @cache
-    def twin() -> Engine | None:
+    def twin() -> Engine[RunStep] | None:
         try:
             with silenced():
                 engine = build(other_algorithm, setup._replace(loss=other_loss)).engine

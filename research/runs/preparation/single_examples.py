@@ -9,18 +9,15 @@ import numpy as np
 import optax
 
 from research.algorithms import Training
-from research.algorithms.own_loss import (
-    TreeModule,
-    has_count_of_kind,
-    is_sum_of_examples,
-)
+from research.algorithms.own_loss import TreeModule, has_count_of_kind, is_sum_of_examples
 from research.base import Tree
 from research.data.privacy_units import UnitExamples
 from research.errors import UserError
 from research.losses.function import exchanged, random_like
 from research.losses.means import Count
+from research.methods.state import Batch, TrainState
 from research.models.specification import Specification
-from research.recipe import Batch, RunStep, TrainState
+from research.recipe import RunStep
 
 ROUNDING = 1e-2
 """A relative change of a gradient above the rounding of bfloat16, which is 2^-8."""

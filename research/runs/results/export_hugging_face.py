@@ -35,6 +35,7 @@ from research.models.huggingface.families import write_config
 from research.models.huggingface.tensors import read_json
 from research.models.wrapping.lora import merged, unmerged
 from research.pytorch.hub.configs import ConvertedConfig
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.disk_errors import matching
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.results.export_check import check_export
@@ -97,7 +98,7 @@ def export_for_hugging_face(
         if isinstance(module, nnx.Module):
             parameters = unmerged(module)
         else:
-            parameters = engine.parameters(state)
+            parameters = evaluator_of(engine).parameters(state)
         tokens = special_tokens(tokenizer)
         huggingface.export(
             model, engine.single.built.specification, parameters, destination, tokens

@@ -37,7 +37,7 @@ from research.models.optional_methods import context_limits
 from research.models.sampling.generation import Generator, Sampling, on_all_processes
 from research.models.specification import Specification
 from research.parallel.spmd.layout import constrain, is_split, num_parts
-from research.recipe.evaluation.one_model import loss_chunks
+from research.recipe.evaluation.one_model import evaluator_of, loss_chunks
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.kept_steps import Step
 from research.runs.loop.tasks import explaining_task, is_own, load_members, task_manager
@@ -135,12 +135,13 @@ class Scorer(TemplateLM):
         with jax.set_mesh(mesh):
             self._parts = num_parts("batch")
             self._shortest = longest if is_split("sequence") else max(shortest, SHORTEST)
-        self._generator = Generator(engine.model, engine.single.jit)
+        model_of = evaluator_of(engine).model
+        self._generator = Generator(model_of, engine.single.jit)
 
         def score(state: Any, inputs: jax.Array, targets: jax.Array) -> Any:
             """Returns the log-likelihood of the `targets` [batch, tokens] that are not negative,
             [batch], and whether all of them are the most likely tokens."""
-            logits = engine.model(state)(inputs)
+            logits = model_of(state)(inputs)
             losses, metrics, _ = CrossEntropy().terms(logits, targets, {})
             total = -jnp.sum(losses, axis=1, where=targets >= 0)
             is_greedy = jnp.all(metrics["accuracy"] == 1, axis=1, where=targets >= 0)

@@ -29,6 +29,7 @@ from research.models.sampling.generation import (
 )
 from research.models.specification import Specification
 from research.parallel.spmd.layout import is_split
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.kept_steps import Step
 from research.runs.preparation.restore import LoadedRun
@@ -73,7 +74,7 @@ def sample(
     show = _Stream(hidden[0]) if len(hidden) == 1 else None
     with jax.set_mesh(loaded.mesh):
         texts = texts_of(
-            Generator(loaded.engine.model, loaded.engine.single.jit),
+            Generator(evaluator_of(loaded.engine).model, loaded.engine.single.jit),
             loaded.state,
             tokenizer,
             prompts,

@@ -7,7 +7,7 @@ predictions["prediction"], predictions["probability_yes"]
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Protocol, Self, TypedDict, Unpack, cast
+from typing import Self, TypedDict, Unpack, cast
 
 import jax
 import numpy as np
@@ -15,6 +15,7 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.algorithms import Engine
+from research.algorithms.ensembles.predictions import EnsembleEvaluator
 from research.algorithms.own_loss import TreeModule, Trees
 from research.algorithms.programs import Programs
 from research.base import Tree
@@ -35,6 +36,7 @@ from research.models.model import inputs_of
 from research.models.wrapping.modes import in_mode
 from research.parallel.layer_stacks.rows import Layers
 from research.parallel.spmd.layout import num_parts
+from research.recipe.evaluation.one_model import evaluator_of
 from research.runs.loop.probe import Arrays, Probe
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.results.predictions import Predictions, as_labels, in_batches, prediction_columns
@@ -61,14 +63,6 @@ class RecordOptions(Dialect, total=False):
     with_targets: bool
 
 
-class _Ensemble(Protocol):
-    """What the engine of an algorithm also has if it trains an ensemble."""
-
-    def predict(self, state: Tree, batch: Tree, /) -> Tree: ...
-
-    def combine(self, outputs: jax.Array, /) -> jax.Array: ...
-
-
 class TrainedModel:
     """A trained model that can be called on any number of examples."""
 
@@ -89,6 +83,7 @@ class TrainedModel:
         self.is_transformed = is_transformed
         """Whether its inputs are the results of the user's `evaluation_transform`."""
         self._engine = engine
+        self._evaluator = evaluator_of(engine)
         self._mesh = mesh
         self._state = state
         self._schema = schema
@@ -97,7 +92,7 @@ class TrainedModel:
             self._parts = num_parts("batch")
 
         def call(state: Tree, batch: Tree) -> Tree:
-            model = engine.model(state)
+            model = self._evaluator.model(state)
             return model(inputs_of(getattr(model, "module", model), batch))
 
         self._call = engine.single.jit(lambda state, inputs: call(state, {"inputs": inputs}))
@@ -287,7 +282,7 @@ class TrainedModel:
         if not isinstance(self._engine.single.built.shapes, TreeModule):
             raise UserError("only a model of `Experiment.from_loss` has trees: use `module`")
         with jax.set_mesh(self._mesh):
-            modules = self._engine.modules(self._state)
+            modules = self._evaluator.modules(self._state)
         if self.is_ensemble and member not in range(len(modules)):
             raise UserError(
                 f"member={member!r}, but this algorithm trains an ensemble: choose 0 to "
@@ -295,7 +290,7 @@ class TrainedModel:
             )
         if not self.is_ensemble and member is not None:
             raise UserError(f"member={member!r}, but this algorithm trains one model: leave it out")
-        module = modules[member or 0]
+        module = cast(TreeModule, modules[member or 0])
         return Trees(*map(module.tree_of, Trees._fields))
 
     def activations(self, inputs: Tree, layers: str | Iterable[str] | None = None) -> Arrays:
@@ -312,8 +307,8 @@ class TrainedModel:
         return self._engine.is_ensemble
 
     @property
-    def _ensemble(self) -> _Ensemble:
-        return cast(_Ensemble, self._engine)
+    def _ensemble(self) -> EnsembleEvaluator:
+        return cast(EnsembleEvaluator, self._evaluator)
 
     def members(self, inputs: Tree) -> np.ndarray:
         """Returns the outputs of an ensemble's members, `[examples, members, ...]`:

@@ -24,9 +24,9 @@ from research.errors import Diverged, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform, inform_once, warn_of_failure
 from research.hosts.group.processes import join, to_host
+from research.methods.state import Batch
 from research.optimizers import Parametrization
 from research.optimizers.optimizer import SKIPPED_IN_STEP
-from research.recipe import Batch
 from research.run_folder.recorder import MetricsLogger, first_not_finite
 from research.run_folder.storage.arrays.state_checks import Worst, examine
 from research.run_folder.storage.arrays.translation import by_path

@@ -19,6 +19,7 @@ from research.experiment import ComputeConfig, Experiment, MeshConfig
 from research.hosts.group.processes import to_host
 from research.models.optional_methods import with_portable_kernels
 from research.privacy.keys import RunSecret
+from research.recipe.evaluation.one_model import evaluator_of
 from research.runs.preparation.setup import RunSetup
 from research.tools.checks.reference import Reference
 
@@ -122,10 +123,10 @@ class Trial:
     def predict(self, inputs: Any) -> list[np.ndarray]:
         """Returns the outputs of the trained model in evaluation. Compiles it anew."""
         engine, mesh = self.alone.training.engine, self.alone.mesh
+        model = evaluator_of(engine).model
+        predict = engine.single.jit(lambda state, inputs: model(state)(inputs))
         with jax.set_mesh(mesh):
-            outputs = engine.single.jit(lambda state, inputs: engine.model(state)(inputs))(
-                self.steps_alone.state, inputs
-            )
+            outputs = predict(self.steps_alone.state, inputs)
         return [np.asarray(leaf) for leaf in jax.tree.leaves(outputs)]
 
 

@@ -40,6 +40,7 @@ def reigen(name: str) -> Functions:
 
     from research import generate
     from research.experiment import Experiment, HuggingFace, LoRA, TextConfig
+    from research.recipe.evaluation.one_model import evaluator_of
     from research.runs.preparation.prepare import prepare
 
     downloaded(name)
@@ -64,7 +65,7 @@ def reigen(name: str) -> Functions:
 
     def untrained() -> Any:
         if "untrained" not in held:
-            [held["untrained"]] = held["engine"].modules(held["programs"].init())
+            [held["untrained"]] = evaluator_of(held["engine"]).modules(held["programs"].init())
         return held["untrained"]
 
     def write(prompt: list[int], length: int) -> list[int]:

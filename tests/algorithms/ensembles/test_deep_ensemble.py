@@ -18,6 +18,7 @@ from research.models import CNNConfig, MLPConfig, Specification
 from research.optimizers import SGD, Adam, AdamW, Optax, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
 from research.recipe.evaluation.combination import CombinationName, combination
+from research.recipe.evaluation.one_model import evaluator_of
 from tests.engines import programs_of
 
 TABLE = Specification(shape=(6,), outputs=3)
@@ -160,7 +161,9 @@ def test_a_member_that_diverges_is_frozen_and_left_out() -> None:
     batch = {name: leaf[0] for name, leaf in batches()[0].items()}
     with jax.set_mesh(engine.mesh):
         log_p = programs_of(engine).of("predict")(state, batch).log_probabilities
-        combined = jax.jit(lambda state, x: engine.model(state)(x))(state, batch["inputs"])
+        combined = jax.jit(lambda state, x: evaluator_of(engine).model(state)(x))(
+            state, batch["inputs"]
+        )
     active = np.asarray(log_p, np.float64)[[0, 2]]
     np.testing.assert_allclose(np.exp(combined), np.exp(active).mean(0), rtol=1e-5)
 

@@ -12,6 +12,7 @@ from research.data import shapes_only
 from research.models import LinearConfig, Specification
 from research.optimizers import SGD
 from research.parallel.spmd.mesh import MeshConfig
+from research.recipe.evaluation.one_model import evaluator_of
 from tests.engines import programs_of
 
 TABLE = Specification(shape=(6,), outputs=3)
@@ -64,8 +65,8 @@ def test_members_are_the_states_at_the_end_of_each_cycle() -> None:
             has_started = np.isfinite(log_p).all((1, 2))
             assert has_started.tolist() == [number <= step // 2 for number in range(M)]
         x = batches[0]["inputs"]
-        combined = jax.jit(lambda state, x: engine.model(state)(x))(state, x)
-        last = weight_and_bias(engine.parameters(state))
+        combined = jax.jit(lambda state, x: evaluator_of(engine).model(state)(x))(state, x)
+        last = weight_and_bias(evaluator_of(engine).parameters(state))
     for number in range(M):
         member = weight_and_bias(jax.tree.map(lambda leaf, n=number: leaf[n], state.parameters))
         for leaf, expected in zip(member, history[2 * number + 1], strict=True):

@@ -21,10 +21,10 @@ from research.algorithms import (
 from research.communication import Mean
 from research.data import shapes_only
 from research.errors import UserError
+from research.methods.stack import stack_copies
 from research.models import MLPConfig, Specification
 from research.optimizers import SGD, AdamW, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
-from research.recipe.stack import stack_copies
 from tests.engines import programs_of, with_parameters
 
 MODEL = MLPConfig(widths=(8,), activation="tanh")

@@ -10,7 +10,7 @@ import pytest
 
 from research.algorithms import Setup
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
-from research.algorithms.asynchronous.engine.server import ServerEngine
+from research.algorithms.asynchronous.engine.processes import ProcessEngine
 from research.data import shapes_only
 from research.deployment.actors.server import (
     Lease,
@@ -72,7 +72,7 @@ class Bench:
             for _ in range(STEPS)
         ]
         self.batches = [place_batch(rows, sharding, 4) for rows in self.rows]
-        self._engines: dict[ParameterServerAlgorithm, ServerEngine] = {}
+        self._engines: dict[ParameterServerAlgorithm, ProcessEngine] = {}
 
     def engine(self, algorithm: ParameterServerAlgorithm) -> Any:
         if algorithm not in self._engines:
@@ -82,7 +82,7 @@ class Bench:
             )
             setup = Setup(model, data, OPTIMIZER, self.mesh, STEPS, batch_size=4)
             engine = algorithm.engine(setup)
-            assert isinstance(engine, ServerEngine)
+            assert isinstance(engine, ProcessEngine)
             self._engines[algorithm] = engine
         return self._engines[algorithm]
 

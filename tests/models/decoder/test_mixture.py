@@ -13,11 +13,12 @@ from flax import nnx
 
 from research.algorithms.synchronous.synchronous import SynchronousEngine
 from research.losses import CrossEntropy
+from research.methods.state import TrainState
 from research.models import Specification, TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.parallel.spmd.layout import batch_sharding, place_batch
 from research.parallel.spmd.mesh import MeshConfig
-from research.recipe import BuiltModel, RunPlan, RunStep, TrainState
+from research.recipe import BuiltModel, RunPlan, RunStep
 from tests.engines import programs_of
 
 BATCH, LENGTH, WIDTH, EXPERTS = 8, 16, 32, 8

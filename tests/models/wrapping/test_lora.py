@@ -25,6 +25,7 @@ from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, merged
 from research.parallel.decoding.flat_program import flat_program
 from research.parallel.decoding.kv_cache import CachedProgram
+from research.recipe.evaluation.one_model import evaluator_of
 from tests.laws.algorithms import BUDGET
 from tests.laws.models import GPT2, LLAMA, SMALL, TEXT, Case, RememberingSGD
 from tests.laws.run import Run
@@ -125,7 +126,7 @@ def test_an_algorithm_stores_and_trains_only_adapters(name: str) -> None:
     after = run.engine.single.built.frozen.values
     jax.tree.map(np.testing.assert_array_equal, before, after)
     with jax.set_mesh(run.mesh):
-        exported = run.engine.parameters(run.state)
+        exported = evaluator_of(run.engine).parameters(run.state)
     assert jax.tree.structure(exported) == jax.tree.structure(before)
 
 

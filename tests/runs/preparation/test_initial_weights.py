@@ -15,6 +15,7 @@ from research import ArraysConfig, Experiment, LoRA, RunConfig, TextConfig, Tran
 from research.algorithms import DPSGD, DiLoCo
 from research.errors import UserError
 from research.privacy.accounting import SEEN_BY_PARENT
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.initial_state import new_state
@@ -72,7 +73,7 @@ def started(place, experiment=EXPERIMENT, **settings):
     experiment = with_fixed_start(experiment.replace(initialize_from=place, **settings))
     setup = research.prepare(experiment)
     with jax.set_mesh(setup.mesh):
-        return arrays_of(setup.training.engine.modules(new_state(setup))[0])
+        return arrays_of(evaluator_of(setup.training.engine).modules(new_state(setup))[0])
 
 
 @pytest.mark.exhaustive

@@ -9,7 +9,6 @@ An algorithm is a subclass of the first, or of one of the last two.
 """
 
 from dataclasses import dataclass, field
-from functools import partial
 
 import optax
 
@@ -17,6 +16,7 @@ from research.algorithms.algorithm import Algorithm
 from research.algorithms.asynchronous.engine.gradient_workers import GradientWorkers
 from research.algorithms.asynchronous.engine.local_step_workers import LocalStepWorkers
 from research.algorithms.asynchronous.engine.parameter_server import GradientRule, UpdateRule
+from research.algorithms.asynchronous.engine.processes import GradientProcesses, LocalStepProcesses
 from research.algorithms.asynchronous.engine.step import ServerStep
 from research.algorithms.asynchronous.engine.virtual_time import (
     Arrivals,
@@ -25,21 +25,17 @@ from research.algorithms.asynchronous.engine.virtual_time import (
     LocalStepTimeline,
     MergePolicy,
 )
-from research.algorithms.engine import Engine
-from research.algorithms.local_update import LocalUpdate
-from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training, on_shared_batches
-from research.base.configuration import (
-    NonNegativeFloat,
-    NonNegativeInt,
-    PositiveFloat,
-    PositiveInt,
-)
+from research.base.configuration import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
 from research.base.meanings import STATE, declare
+from research.methods.engine import Engine
+from research.methods.fixed_parameters import EVERYTHING
+from research.methods.proven_update import ProvenUpdate
+from research.methods.stack import check_divides
 from research.optimizers import with_learning_rate
 from research.parallel.steps.jit import Jit
-from research.recipe.stack import check_divides
+from research.recipe import RunStep
 
 
 @dataclass(frozen=True)
@@ -58,7 +54,7 @@ class AsynchronousAlgorithm(Algorithm):
     latency: NonNegativeFloat = 0.0
     """Latency between worker and server in each direction (virtual seconds)."""
 
-    def engine(self, setup: Setup) -> Engine:
+    def engine(self, setup: Setup) -> Engine[RunStep]:
         """Returns the engine of a run."""
         raise NotImplementedError
 
@@ -80,7 +76,7 @@ class AsynchronousAlgorithm(Algorithm):
 class ParameterServerAlgorithm(AsynchronousAlgorithm):
     """Base class of algorithms whose workers communicate with a server one by one.
 
-    Their engine is a `ServerEngine`, so that `research launch --engine ray` can run the workers as
+    Their engine is a `ProcessEngine`, so that `research launch --engine ray` can run the workers as
     processes.
     """
 
@@ -102,20 +98,21 @@ class GradientAlgorithm(ParameterServerAlgorithm):
         """Returns how the server applies a gradient."""
         raise NotImplementedError
 
-    def _workers[Single: LocalUpdate](
-        self, single: Single, sent: SentPart, seed: int, may_skip: bool
-    ) -> GradientWorkers[Single]:
-        rule = self.rule()
-        round_trip = self.round_trip_seconds(rule.bytes_sent(sent.size(single.shards)))
-        arrivals = Arrivals(self.durations, self.workers, seed, round_trip, self.maximum_staleness)
-        return GradientWorkers(single, sent, rule, arrivals, may_skip)
+    def _arrivals(self, size: int, seed: int) -> Arrivals:
+        """Returns the events for a model that sends so many bytes."""
+        round_trip = self.round_trip_seconds(self.rule().bytes_sent(size))
+        return Arrivals(self.durations, self.workers, seed, round_trip, self.maximum_staleness)
 
-    def engine(self, setup: Setup) -> GradientWorkers:
+    def engine(self, setup: Setup) -> GradientProcesses:
         single = setup.run_step()
-        return self._workers(single, SentPart.of(single), setup.seed, may_skip=single.skips)
+        arrivals = self._arrivals(single.sent.size(single.shards), setup.seed)
+        return GradientProcesses(single, single.sent, self.rule(), arrivals, may_skip=single.skips)
 
     def around(self, step: Jit) -> ServerStep:
-        workers = partial(self._workers, sent=EVERYTHING, seed=0, may_skip=True)
+        def workers(single: ProvenUpdate) -> GradientWorkers[ProvenUpdate]:
+            arrivals = self._arrivals(EVERYTHING.size(single.shards), seed=0)
+            return GradientWorkers(single, EVERYTHING, self.rule(), arrivals, may_skip=True)
+
         return ServerStep(step, self, workers, self.rule())
 
 
@@ -134,26 +131,28 @@ class LocalStepAlgorithm(ParameterServerAlgorithm):
         """Returns when updates change the server's parameters."""
         raise NotImplementedError
 
-    def _workers[Single: LocalUpdate](
-        self, single: Single, sent: SentPart, seed: int, rate: optax.Schedule | None
-    ) -> LocalStepWorkers[Single]:
-        timeline = LocalStepTimeline(
+    def _timeline(self, size: int, seed: int) -> LocalStepTimeline:
+        """Returns the events for a model that sends so many bytes."""
+        return LocalStepTimeline(
             self.durations,
             self.workers,
             seed,
             self.period,
             self.merge_policy(),
-            self.round_trip_seconds(2 * sent.size(single.shards)),
+            self.round_trip_seconds(2 * size),
             self.maximum_staleness,
         )
-        return LocalStepWorkers(single, sent, self.rule(), timeline, rate)
 
-    def engine(self, setup: Setup) -> LocalStepWorkers:
+    def engine(self, setup: Setup) -> LocalStepProcesses:
         # The learning rate depends on the step of the run, but a worker only counts its own steps.
         rate = with_learning_rate(setup.optimizer).learning_rate_schedule(setup.steps)
         single = setup.run_step(rate=optax.constant_schedule(1.0))
-        return self._workers(single, SentPart.of(single), setup.seed, rate)
+        timeline = self._timeline(single.sent.size(single.shards), setup.seed)
+        return LocalStepProcesses(single, single.sent, self.rule(), timeline, rate)
 
     def around(self, step: Jit) -> ServerStep:
-        workers = partial(self._workers, sent=EVERYTHING, seed=0, rate=None)
+        def workers(single: ProvenUpdate) -> LocalStepWorkers[ProvenUpdate]:
+            timeline = self._timeline(EVERYTHING.size(single.shards), seed=0)
+            return LocalStepWorkers(single, EVERYTHING, self.rule(), timeline, rate=None)
+
         return ServerStep(step, self, workers, gradient_rule=None)

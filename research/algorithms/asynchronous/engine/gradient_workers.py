@@ -12,31 +12,24 @@ A step is one update of the server with the gradient of one worker k:
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 
 from research.algorithms.asynchronous.engine.parameter_server import (
     DelayedGradient,
     Delivery,
     GradientRule,
     GradientServer,
-    apply_gradient,
 )
-from research.algorithms.asynchronous.engine.server import ServerEngine, WorkerStep
-from research.algorithms.asynchronous.engine.virtual_time import (
-    Arrivals,
-    staleness_metrics,
-)
-from research.algorithms.local_update import LocalUpdate
-from research.algorithms.sent_part import SentPart
+from research.algorithms.asynchronous.engine.server import ServerEngine
+from research.algorithms.asynchronous.engine.virtual_time import Arrivals, staleness_metrics
 from research.base import Tree
 from research.communication.message import Expected, expected_sum
-from research.losses.objective import at_step
+from research.methods.fixed_parameters import SentPart
+from research.methods.local_update import LocalUpdate
+from research.methods.stack import model_at, stack_copies, stacked_sharding, with_model_at
+from research.methods.state import Batch, TrainState
 from research.optimizers import unless_skipped
 from research.parallel.spmd.layout import abstract, bytes_per_device
-from research.recipe import Batch, RunStep, StepMetrics, TrainState
-from research.recipe.stack import model_at, stack_copies, stacked_sharding, with_model_at
 
 KEY_OF_RULE = 2**32 - 1
 """Separates the random key of the rule from those of the rows of a batch, which are fewer."""
@@ -58,7 +51,7 @@ class GradientServerState(NamedTuple):
         return GradientServer(self.parameters, self.optimizer, self.rule)
 
 
-class GradientWorkers[Single: LocalUpdate = RunStep](ServerEngine[Single]):
+class GradientWorkers[Single: LocalUpdate](ServerEngine[Single]):
     """Workers whose gradients arrive in the order of the `arrivals`."""
 
     def __init__(
@@ -81,8 +74,6 @@ class GradientWorkers[Single: LocalUpdate = RunStep](ServerEngine[Single]):
         of_rule = of_model.parameters if jax.tree.leaves(shapes.rule) else ()
         fetched = jax.tree.map(stacked_sharding, of_model.parameters)
         return abstract(shapes, GradientServerState._make([*of_model, of_rule, fetched]))
-
-    # In virtual time ------------------------------------------------------------------------------
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns the worker whose gradient is applied in a `step`, and its staleness."""
@@ -123,56 +114,5 @@ class GradientWorkers[Single: LocalUpdate = RunStep](ServerEngine[Single]):
         mesh, purpose = self.mesh.shape, "parameters that a worker fetched"
         return [expected_sum(mesh, ("replica",), purpose, "2 P (n-1)/n", size)]
 
-    # For real workers and servers -----------------------------------------------------------------
-
-    def worker_step(
-        self: "GradientWorkers",
-        parameters: Tree,
-        buffers: Tree,
-        optimizer: Tree,
-        batch: Batch,
-        step: jax.Array,
-    ) -> WorkerStep:
-        self.single.after_step.refuse()  # a real server has no module
-        key = self.single.key(step)
-        with at_step(step):
-            gradients, sums, buffers = self.single.gradients(parameters, buffers, batch, key)
-        # As in `RunStep.apply_update`: without it, XLA's CPU backend computes the update twice.
-        gradients = jax.lax.optimization_barrier(gradients)
-        norm, placeholder = optax.tree.norm(gradients), jnp.float32(0)  # the server adds its norms
-        metrics = self.single.metrics(step, sums, norm, placeholder)
-        return WorkerStep(gradients, buffers, (), metrics)
-
-    def whole_update(self, part: Tree, parameters: Tree) -> Tree:
-        return self.sent.zeroed(super().whole_update(part, parameters))
-
     def workers_of(self, state: GradientServerState) -> Tree:
         return state.fetched
-
-    def receive(
-        self: "GradientWorkers",
-        server: GradientServer,
-        update: Tree,
-        fetched: Tree,
-        staleness: jax.Array,
-        step: jax.Array,
-    ) -> tuple[GradientServer, Tree, StepMetrics]:
-        key = jax.random.fold_in(self.single.key(step), KEY_OF_RULE)
-        delayed = DelayedGradient(update, fetched, staleness, key)
-        of_rule = server.rule
-        server, gradient = apply_gradient(self.rule, self.single.optimizer, server, delayed)
-        if self._may_skip:
-            server = server._replace(rule=unless_skipped(update, 0.0, server.rule, of_rule))
-        server = server._replace(parameters=jax.lax.optimization_barrier(server.parameters))
-        metrics = {
-            "gradient_norm": optax.tree.norm(gradient),
-            "parameter_norm": optax.tree.norm(server.parameters),
-        }
-        return server, fetched, metrics
-
-    def state_of(
-        self, step: int, server: GradientServer, buffers: Tree, workers: Tree
-    ) -> GradientServerState:
-        return GradientServerState(
-            jnp.int32(step), server.parameters, buffers, server.optimizer, server.rule, workers
-        )

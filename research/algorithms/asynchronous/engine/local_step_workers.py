@@ -8,34 +8,31 @@ After every H-th local step of a worker, the server receives its update, and app
 `UpdateRule`.
 """
 
-from functools import cached_property, partial
+from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.stages import Wrapped
 
 from research.algorithms.asynchronous.engine.parameter_server import (
     Update,
     UpdateRule,
     UpdateServer,
 )
-from research.algorithms.asynchronous.engine.server import ServerEngine, WorkerStep
+from research.algorithms.asynchronous.engine.server import ServerEngine
 from research.algorithms.asynchronous.engine.virtual_time import (
     LocalStepTimeline,
     staleness_metrics,
 )
-from research.algorithms.local_update import LocalUpdate
-from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication.message import Expected, expected_sum
-from research.losses.objective import at_step
+from research.methods.fixed_parameters import SentPart
+from research.methods.local_update import LocalUpdate
+from research.methods.stack import model_at, stack_copies, stacked_sharding, with_model_at
+from research.methods.state import NO_HOOKS, Batch, TrainState
 from research.parallel.spmd.layout import abstract, bytes_per_device
-from research.recipe import Batch, RunStep, StepMetrics, TrainState
-from research.recipe.stack import model_at, stack_copies, stacked_sharding, with_model_at
-from research.recipe.state import NO_HOOKS
 
 
 class Worker(NamedTuple):
@@ -67,7 +64,7 @@ class LocalStepState(NamedTuple):
         return UpdateServer(self.parameters, self.velocity, self.total)
 
 
-class LocalStepWorkers[Single: LocalUpdate = RunStep](ServerEngine[Single]):
+class LocalStepWorkers[Single: LocalUpdate](ServerEngine[Single]):
     """Workers that send an update after some local steps."""
 
     model_fields = "parameters", "buffers"
@@ -119,8 +116,6 @@ class LocalStepWorkers[Single: LocalUpdate = RunStep](ServerEngine[Single]):
         rate = jnp.asarray(self._rate(before.step), jnp.float32)
         scaled = partial(jax.tree.map, lambda u: rate.astype(u.dtype) * u)
         return self.single.update(before, batch, NO_HOOKS._replace(on_updates=scaled))
-
-    # In virtual time ------------------------------------------------------------------------------
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns the worker that takes a `step`, and its consequences (see `Event`)."""
@@ -196,54 +191,8 @@ class LocalStepWorkers[Single: LocalUpdate = RunStep](ServerEngine[Single]):
         formula = "2 W (n-1)/n, with its optimizer"
         return [expected_sum(self.mesh.shape, ("replica",), "state of a worker", formula, size)]
 
-    # For real workers and servers -----------------------------------------------------------------
-
-    def worker_optimizer(self: "LocalStepWorkers", parameters: Tree = None) -> Tree:
-        return self.single.init(parameters).optimizer
-
-    def worker_step(
-        self, parameters: Tree, buffers: Tree, optimizer: Tree, batch: Batch, step: jax.Array
-    ) -> WorkerStep:
-        before = TrainState(step, parameters, buffers, optimizer)
-        with at_step(step):
-            after, metrics = self._local_step(before, batch)
-        return WorkerStep(after.parameters, after.buffers, after.optimizer, metrics)
-
     def workers_of(self, state: LocalStepState) -> Tree:
         return state.workers.parameters
-
-    def receive(
-        self,
-        server: UpdateServer,
-        update: Tree,
-        fetched: Tree,
-        staleness: jax.Array,
-        step: jax.Array,
-    ) -> tuple[UpdateServer, Tree, StepMetrics]:
-        server, worker = self.rule.receive(server, Update(update, fetched, staleness))
-        return server, worker, {"parameter_norm": optax.tree.norm(server.parameters)}
-
-    def merge(self, server: UpdateServer, count: jax.Array) -> UpdateServer:
-        return self.rule.merge(server, count)
-
-    def state_of(
-        self: "LocalStepWorkers", step: int, server: UpdateServer, buffers: Tree, workers: Tree
-    ) -> LocalStepState:
-        fetched = workers if self.workers_fetch else ()
-        worker_states = Worker(workers, fetched, self._initial_optimizers(workers))
-        return LocalStepState(
-            jnp.int32(step),
-            server.parameters,
-            buffers,
-            server.velocity,
-            server.total,
-            worker_states,
-        )
-
-    @cached_property
-    def _initial_optimizers(self: "LocalStepWorkers") -> Wrapped:
-        of_workers = self.shardings.workers.optimizer
-        return jax.jit(jax.vmap(self.single.optimizer.init), out_shardings=of_workers)
 
 
 def _fetch(workers: Worker, parameters: Tree, fetching: jax.Array) -> Worker:

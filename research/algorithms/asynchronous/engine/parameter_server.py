@@ -23,13 +23,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
-from research.algorithms.replicated.diloco import outer_step
 from research.base import Tree
-from research.recipe import apply_gradients
-from research.recipe.state import Hooks
+from research.methods.state import Hooks, apply_gradients
 
 
 class DelayedGradient(NamedTuple):
@@ -156,38 +153,3 @@ class UpdateRule(NamedTuple):
     collects: bool = True
     """Whether updates are collected until a merge. If so, workers fetch the server's parameters
     after it. Otherwise they continue with their own parameters."""
-
-
-def average_updates(
-    weight: Callable[[jax.Array], jax.Array], learning_rate: float, momentum: float
-) -> UpdateRule:
-    """Returns the rule that averages M updates, and then takes an outer step with Nesterov
-    momentum:
-
-    Δ̄ = 1/M · Σ_k s(τ_k)·(w_k' - w_k)             s = `weight`
-    m ← μ·m + Δ̄                                   μ = `momentum`
-    w̃ ← w̃ - η·(Δ̄ + μ·m)                           η = `learning_rate`
-    """
-
-    def init(parameters: Tree) -> UpdateServer:
-        zeros = jax.tree.map(jnp.zeros_like, parameters)
-        return UpdateServer(parameters, zeros if momentum else (), zeros)
-
-    def receive(server: UpdateServer, update: Update) -> tuple[UpdateServer, Tree]:
-        scale = weight(update.staleness)
-        total = jax.tree.map(
-            lambda t, start, w: t + scale.astype(t.dtype) * (start - w),
-            server.total,
-            update.fetched,
-            update.parameters,
-        )
-        return server._replace(total=total), update.parameters
-
-    def merge(server: UpdateServer, count: jax.Array) -> UpdateServer:
-        mean = jax.tree.map(lambda t: t / jnp.maximum(count, 1).astype(t.dtype), server.total)
-        parameters, velocity = outer_step(
-            server.parameters, server.velocity, mean, learning_rate, momentum
-        )
-        return UpdateServer(parameters, velocity, jax.tree.map(jnp.zeros_like, server.total))
-
-    return UpdateRule(init, receive, merge)

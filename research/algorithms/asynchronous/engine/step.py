@@ -7,23 +7,18 @@ from collections.abc import Callable
 
 import optax
 
-from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import AlgorithmStep
 from research.algorithms.asynchronous.engine.parameter_server import GradientRule
 from research.algorithms.asynchronous.engine.server import ServerEngine
-from research.algorithms.proven_update import (
-    ProvenUpdate,
-    arrays_in,
-    check_one_gradient,
-    is_schedule,
-)
-from research.algorithms.step_state import Inputs, State, StepCounter
 from research.base import Tree
 from research.errors import UserError
+from research.methods.around_step import AlgorithmStep
+from research.methods.method import Method
+from research.methods.proven_update import ProvenUpdate, arrays_in, check_one_gradient, is_schedule
+from research.methods.stack import check_divides
+from research.methods.step_state import Inputs, State, StepCounter
 from research.parallel.local_steps.direction import check_direction
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
-from research.recipe.stack import check_divides
 
 
 class ServerStep(AlgorithmStep):
@@ -32,7 +27,7 @@ class ServerStep(AlgorithmStep):
     def __init__(
         self,
         step: Jit,
-        algorithm: Algorithm,
+        algorithm: Method,
         workers: Callable[[ProvenUpdate], ServerEngine[ProvenUpdate]],
         gradient_rule: GradientRule | None,
     ):

@@ -27,9 +27,9 @@ from research.aggregation.stages import (
     size_of,
 )
 from research.algorithms.federated.engine.parts import select_like
-from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base import Tree
 from research.communication.collective import Replicas, on_devices
+from research.methods.fixed_parameters import EVERYTHING, SentPart
 
 GROUPING = ("groups", "secure sum")
 """Names of the stages that combine updates in groups."""

@@ -13,7 +13,7 @@ training. An algorithm also inherits the classes of the settings that it needs:
 The classes also implement their settings, by methods of `FederatedAlgorithm`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal, Self
 
@@ -24,46 +24,46 @@ from research.aggregation import Clip, Stage
 from research.aggregation.attacks import Mimic
 from research.aggregation.robust import RobustRule
 from research.aggregation.stages import Senders, StageFunctions, check_chain
-from research.algorithms.algorithm import Algorithm, PrivacyNeeds
+from research.algorithms.algorithm import Algorithm
 from research.algorithms.federated.engine.aggregation import build_chain
 from research.algorithms.federated.engine.client_privacy import ClientPrivacy, PrivateRounds
 from research.algorithms.federated.engine.client_storage import HostStorageRound, fits_on_device
 from research.algorithms.federated.engine.method import (
     Client,
     ClientUpdate,
-    FederatedMethod,
     nearest_to_ten,
     zeros_like,
 )
-from research.algorithms.federated.engine.run_round import RoundOfRun
+from research.algorithms.federated.engine.run_round import MethodOfRun, RoundOfRun
 from research.algorithms.federated.engine.step import FederatedStep
 from research.algorithms.federated.engine.training import FederatedTraining
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
-from research.base.configuration import (
-    Decay,
-    PositiveInt,
-    Share,
-    divisors,
-    option_name,
-)
+from research.base.configuration import Decay, PositiveInt, Share, divisors, option_name
 from research.data import Dataset, check_cohort, federate
 from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.sampling.poisson import padded_batch_size
 from research.errors import UserError
 from research.hosts.group.processes import count
+from research.methods.method import PrivacyNeeds
+from research.methods.stack import check_divides
 from research.optimizers import SGD, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.jit import Jit
 from research.privacy import Account, StepKeys
 from research.privacy.release import expected_mean
-from research.recipe.stack import check_divides
 
 
 @dataclass(frozen=True)
-class FederatedAlgorithm(FederatedMethod):
+class FederatedAlgorithm(MethodOfRun, Algorithm):
     """Base of algorithms that train on the data of clients. A step of the run is a round."""
+
+    needs_data: ClassVar[bool] = True
+    splits_batch: ClassVar[bool] = False
+    allows_turns: ClassVar[bool] = False
+    allows_streams: ClassVar[bool] = False
+    shares_data: ClassVar[bool] = False
 
     def engine(self, setup: Setup) -> RoundOfRun:
         """Returns the engine of a run."""
@@ -126,6 +126,13 @@ class FederatedAlgorithm(FederatedMethod):
 
     def num_models(self) -> int | None:
         return self.clients_per_round
+
+    def examples_per_step(self, batch_size: int, client_examples: Callable[[], int]) -> int:
+        work = self.local_work(batch_size)
+        examples = client_examples() * work.epochs
+        if work.max_steps is not None:
+            examples = min(examples, work.max_steps * batch_size)
+        return self.clients_per_round * examples
 
     def schedules(self, per_device: int) -> dict[str, Algorithm]:
         if self.schedule != "auto" or per_device == 1:

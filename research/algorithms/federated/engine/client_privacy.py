@@ -17,7 +17,6 @@ import jax
 
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.step import FederatedStep, size_of
-from research.algorithms.step_state import Inputs, State
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, choices
 from research.base.spelling import spelled_as_arguments
@@ -25,6 +24,7 @@ from research.base.step_calls import SecretInputs
 from research.data.sampling.random_streams import poisson_sample
 from research.data.schema import Schema
 from research.errors import BudgetReached, RunError, UserError
+from research.methods.step_state import Inputs, State
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
 from research.privacy import Account, Budget, Event, SimulationSeed, StepKeys

@@ -27,7 +27,7 @@ from research.algorithms.programs import INIT, STEP
 from research.base import Tree
 from research.hosts.group import processes
 from research.hosts.system.device_memory import fullest_device
-from research.recipe import Batch, StepMetrics
+from research.methods.state import Batch, StepMetrics
 
 MAX_SHARE_OF_MEMORY = 1 / 4
 """Share of a device's free memory that `auto` uses at most for the states of the clients."""

@@ -20,23 +20,19 @@ import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import PrivacyNeeds
 from research.algorithms.federated.engine.base import FederatedAlgorithm
+from research.algorithms.federated.engine.local_training import training_of
 from research.algorithms.federated.engine.method import Client, LocalBatches
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
 from research.algorithms.federated.engine.run_round import RoundOfRun, split_client_info
-from research.algorithms.private.engine.base import (
-    budget_of_units,
-    check_separable,
-    releases_of,
-)
+from research.algorithms.private.engine.base import budget_of_units, check_separable, releases_of
 from research.algorithms.private.engine.clipping import (
     ClippedSum,
+    Clipping,
     gradient_of_objective,
     per_example,
 )
 from research.algorithms.private.engine.mechanism import why_failed
-from research.algorithms.sensitivity import Clipping
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
@@ -45,14 +41,15 @@ from research.communication.collective import DEVICE
 from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
 from research.errors import UserError
+from research.methods.method import PrivacyNeeds
+from research.methods.stack import zeros_of
+from research.methods.state import Batch, StepMetrics, Sums
 from research.parallel.spmd.layout import BatchLayout
 from research.privacy import Account, Budget, Event, Groups, SimulationSeed, StepKeys, accounting
 from research.privacy.accounting import Spent
 from research.privacy.exact_noise import Grid
 from research.privacy.keys import derive
 from research.privacy.noise import KEY, KEY_WORDS, blocks, key_words
-from research.recipe import Batch, StepMetrics, Sums
-from research.recipe.stack import zeros_of
 
 MICROBATCH = 16
 """Number of examples whose gradients are in memory at once."""
@@ -137,7 +134,7 @@ class ExamplePrivacy(FederatedAlgorithm):
         self, client: Client, parameters: Tree, key: jax.Array, grid: Grid | None = None
     ) -> ClippedSum:
         """Returns s_k for the step with this secret `key`. With a `grid`, it has integers."""
-        model, positions = client.training.model, client.batches.order[0]  # all examples
+        model, positions = training_of(client).model, client.batches.order[0]  # all examples
         numbers = blocks(key, jnp.arange(len(positions), dtype=jnp.uint32), (0, SAMPLING, 0))[0]
         limit = min(int(self.event().sampling_probability * 2**32), 2**32 - 1)
         is_sampled = (numbers < np.uint32(limit)) & (positions > 0)

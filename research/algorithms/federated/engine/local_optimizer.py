@@ -17,8 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from research.algorithms.proven_update import is_schedule
 from research.base import Tree
+from research.methods.proven_update import is_schedule
 from research.optimizers import Optimizer
 from research.optimizers.optimizer import with_other_numbers
 from research.recipe import RunStep

@@ -28,14 +28,12 @@ import optax
 
 from research.aggregation import Attack
 from research.aggregation.stages import StageFunctions
-from research.algorithms.algorithm import Algorithm
 from research.algorithms.federated.engine.aggregation import build_chain
 from research.algorithms.federated.engine.parts import fill, join, select_like
-from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveInt, divisors
 from research.base.meanings import STATE, declare
-from research.data import Cohorts, FederatedDataset, Partition
+from research.data import Cohorts, Partition
 from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.federated.partition import Automatic
 from research.data.source import weighted
@@ -43,16 +41,14 @@ from research.errors import UserError
 from research.hosts.group.log import inform_once
 from research.losses import Totals
 from research.losses.loss import divisor, mean_loss
+from research.methods.method import Method
+from research.methods.stack import zeros_of
+from research.methods.state import Batch, Sums, TrainState, apply_gradients
 from research.optimizers import SGD, Optimizer
 from research.parallel.layer_stacks.paths import StackedLists
 from research.parallel.library.choice.widths import Workload
-from research.parallel.rewrites.sparse_update import FEWEST_ENTRIES
 from research.parallel.spmd.layout import constrain
-from research.privacy import StepKeys
 from research.privacy.noise import key_words
-from research.recipe import Batch, RunStep, Sums, TrainState, apply_gradients
-from research.recipe.evaluation.one_model import evaluated_totals
-from research.recipe.stack import zeros_of
 
 if TYPE_CHECKING:  # mypy takes a field from the first base class, also if another one widens it
     CohortSampling = Sampling
@@ -161,9 +157,6 @@ class ClientTraining(Protocol):
     """How a client takes local steps: by a run's step, or by a user's own step."""
 
     @property
-    def model(self) -> RunStep: ...
-
-    @property
     def learning_rate(self) -> jax.Array: ...
 
     @property
@@ -184,62 +177,16 @@ class ClientTraining(Protocol):
     def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
         """Returns only these metrics."""
 
+    def gradient(
+        self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array
+    ) -> tuple[Tree, jax.Array]:
+        """Returns the gradient of the mean loss, and the number of targets in the `batch`."""
+
+    def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
+        """Returns the totals of an evaluation."""
+
     def last_step(self, client: "Client") -> LastStep | None:
         """Returns the step that follows the loop over the batches of a `client`, if any."""
-
-
-class LocalTraining(NamedTuple):
-    """The model and the optimizer that all clients of a run use in a round."""
-
-    model: RunStep
-    optimizer: optax.GradientTransformation  # its updates still need `learning_rate_factor`
-    learning_rate: jax.Array  # [] float32: learning rate of this round
-    learning_rate_factor: jax.Array  # [] float32: learning_rate / peak learning rate
-    momentum: float = 0.0  # of SGD
-    is_split: bool = False  # whether a client's model is split over several devices
-
-    def start(self, parameters: Tree) -> Tree:
-        return self.optimizer.init(parameters)
-
-    def step(
-        self, before: TrainState, batch: Batch, key: jax.Array, change: ChangeGradient | None
-    ) -> tuple[TrainState, Sums]:
-        gradient, sums, buffers = self.model.gradients(
-            before.parameters, before.buffers, batch, key
-        )
-        if change is not None:
-            gradient = change(gradient, before.parameters)
-        factor = self._learning_rate_factor_after(gradient)
-        after, _ = self.model.apply_update(
-            before._replace(buffers=buffers),
-            gradient,
-            key,
-            mean_loss(sums.totals),
-            self.optimizer,
-            lambda updates: jax.tree.map(lambda u: factor * u, updates),
-            with_norms=False,
-        )
-        return after, sums
-
-    def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
-        return self.model.gradients(parameters, buffers, batch, key)[1]
-
-    def last_step(self, client: "Client") -> None:
-        return None
-
-    def _learning_rate_factor_after(self, gradient: Tree) -> jax.Array:
-        """Returns `learning_rate_factor`, made to depend on the whole `gradient`.
-
-        If an update could begin before the backward pass ends, XLA would copy each matrix that this
-        pass reads, in every step: a tenth of a small model's round on a CPU. If the model is split,
-        the factor is returned as it is: the dependence would need communication.
-        """
-        factor = self.learning_rate_factor
-        if self.is_split or self.model.skips:  # a skipped gradient is NaN
-            return factor
-        # A reader of a large table's gradient would rule out its sparse update.
-        small = [leaf for leaf in jax.tree.leaves(gradient) if leaf.size < FEWEST_ENTRIES]
-        return factor + 0 * sum(leaf.ravel()[0] for leaf in small)
 
 
 class LocalResult(NamedTuple):
@@ -368,16 +315,11 @@ class Client(NamedTuple):
         """Returns the gradient of the mean loss at `parameters`, over all batches of this round.
         With complete epochs this is the gradient over all examples of the client."""
 
-        model = self.training.model
-
         def add(i: jax.Array, state: tuple[Tree, jax.Array]) -> Any:
             total, count = state
             key = jax.random.fold_in(self.key, i)
             batch = self.batches.at(i)
-            gradient, metrics, _ = model.gradients(parameters, self.buffers, batch, key)
-            targets = metrics.totals.targets
-            if model.skips:
-                gradient = jax.tree.map(lambda g: jnp.where(targets > 0, g, 0), gradient)
+            gradient, targets = self.training.gradient(parameters, self.buffers, batch, key)
             total = jax.tree.map(lambda t, g: t + targets * g, total, gradient)
             return total, count + targets
 
@@ -396,7 +338,7 @@ class Client(NamedTuple):
         """Returns the totals over the first `count` of `batches`."""
 
         def of_batch(i: jax.Array) -> Totals:
-            return evaluated_totals(self.training.model, parameters, self.buffers, batches.at(i))
+            return self.training.totals(parameters, self.buffers, batches.at(i))
 
         zeros = zeros_of(of_batch, jnp.int32(0))
         return self.loop(count, len(batches.order), lambda i, total: total.add(of_batch(i)), zeros)
@@ -435,14 +377,8 @@ AVERAGING = SGD(learning_rate=1.0, schedule="constant", clip=None)
 
 
 @dataclass(frozen=True)
-class FederatedMethod(Algorithm):
+class FederatedMethod(Method):
     """The settings and the functions that a round calls."""
-
-    needs_data: ClassVar[bool] = True
-    splits_batch: ClassVar[bool] = False
-    allows_turns: ClassVar[bool] = False
-    allows_streams: ClassVar[bool] = False
-    shares_data: ClassVar[bool] = False
 
     partition: Partition = field(default=Automatic(), metadata=declare(STATE))
     """How the examples are divided among clients: iid, shards, dirichlet, natural, ... (auto:
@@ -538,13 +474,6 @@ class FederatedMethod(Algorithm):
         server has one model, without that axis."""
         return None
 
-    def examples_per_step(self, batch_size: int, client_examples: Callable[[], int]) -> int:
-        work = self.local_work(batch_size)
-        examples = client_examples() * work.epochs
-        if work.max_steps is not None:
-            examples = min(examples, work.max_steps * batch_size)
-        return self.clients_per_round * examples
-
     # Overridden by the classes in base.py ---------------------------------------------------------
 
     def local_work(self, batch_size: int) -> LocalWork:
@@ -569,33 +498,12 @@ class FederatedMethod(Algorithm):
         """Returns the number of clients that a round has room for, a multiple of `devices`."""
         return self.clients_per_round
 
-    def keys(self, setup: Setup) -> StepKeys | None:
-        """Returns the keys of private sampling and noise (None: nothing is private)."""
-        return None
-
     def noise_input(self, key: bytes, update: Tree, num_clients: int) -> np.ndarray:
         """Returns what the noise of a round is computed from, given its secret `key` and the shapes
         of an `update`."""
         return key_words(key)
 
     # For the compiled functions and their batches -------------------------------------------------
-
-    def cohorts(self, setup: Setup) -> Cohorts:
-        """Returns the clients and the batches of each round."""
-        data, devices, keys = setup.data, setup.mesh.shape["replica"], self.keys(setup)
-        assert isinstance(data, FederatedDataset), "prepare_data comes first"
-        return Cohorts(
-            data.train,
-            data.train_clients,
-            self.clients_per_round,
-            self.local_work(setup.batch_size),
-            setup.seed,
-            self.sampling,
-            self.failure_rate,
-            devices,
-            self.rows_per_round(data.num_clients, devices),
-            None if keys is None else keys.sampling,
-        )
 
     def for_clients(self, num_clients: int) -> Self:
         """Returns the algorithm whose default round has at most all clients (0: unknown)."""

@@ -33,7 +33,6 @@ from jax.sharding import PartitionSpec as P
 
 from research.aggregation.stages import size_of
 from research.aggregation.updates import finite
-from research.algorithms.engine import Engine
 from research.algorithms.federated.engine.aggregation import (
     AggregatedUpdate,
     Aggregation,
@@ -51,25 +50,25 @@ from research.algorithms.federated.engine.method import (
     combine_sums,
 )
 from research.algorithms.federated.engine.parts import fill, select_like
-from research.algorithms.integer_state import as_summand, from_mean
-from research.algorithms.local_update import LocalUpdate
-from research.algorithms.sent_part import EVERYTHING
 from research.base import Tree
 from research.communication.collective import DEVICE, SPLIT, Replicas, on_devices
-from research.models.wrapping.own_collectives import without_manual_axes
-from research.parallel.spmd.fsdp import shardings_of
-from research.parallel.spmd.layout import abstract
-from research.parallel.spmd.side_by_side import side_by_side
-from research.parallel.weight_rules.optimizer_sharding import state_shardings
-from research.recipe import Batch, RunStep, StepMetrics, Sums
-from research.recipe.gradient_average import where_fixed
-from research.recipe.stack import (
+from research.methods.engine import Engine
+from research.methods.fixed_parameters import EVERYTHING, where_fixed
+from research.methods.integer_means import as_summand, from_mean
+from research.methods.local_update import LocalUpdate
+from research.methods.stack import (
     stack_copies,
     stacked_sharding,
     with_leading_axis,
     with_model_at,
     zeros_of,
 )
+from research.methods.state import Batch, StepMetrics, Sums
+from research.models.wrapping.own_collectives import without_manual_axes
+from research.parallel.spmd.fsdp import shardings_of
+from research.parallel.spmd.layout import abstract
+from research.parallel.spmd.side_by_side import side_by_side
+from research.parallel.weight_rules.optimizer_sharding import state_shardings
 
 ALL_EXAMPLES = "all_examples"
 """The entry in which a step's round has the number of examples of all clients, in each row."""
@@ -172,16 +171,12 @@ class ServerModel(LocalUpdate, Protocol):
 
     def start(self, weights: Tree = None) -> tuple[Tree, Tree]: ...
 
-    def with_statistics(
-        self, buffers: Tree, changed: Callable[..., Tree], *others: Tree
-    ) -> Tree: ...
-
     def metrics(
         self, step: jax.Array, sums: Sums, gradient_norm: jax.Array, parameter_norm: jax.Array
     ) -> StepMetrics: ...
 
 
-class Round[Single: ServerModel = RunStep](Engine[Single]):
+class Round[Single: ServerModel](Engine[Single]):
     """The engine of federated learning. A subclass says how its clients take local steps."""
 
     model_fields = "parameters", "buffers"  # the optimizer is the server's own

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import jax
@@ -13,34 +13,25 @@ import numpy as np
 
 from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.local_optimizer import local_optimizer, with_inputs
-from research.algorithms.federated.engine.method import (
-    Client,
-    FederatedMethod,
-    LocalBatches,
-    LocalTraining,
-)
-from research.algorithms.federated.engine.round import (
-    FederatedState,
-    Round,
-    WithStatistics,
-    joined,
-)
-from research.algorithms.sent_part import SentPart
+from research.algorithms.federated.engine.local_training import LocalTraining, training_of
+from research.algorithms.federated.engine.method import Client, FederatedMethod, LocalBatches
+from research.algorithms.federated.engine.round import FederatedState, Round, WithStatistics, joined
 from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import option_name
 from research.communication.collective import DEVICE, on_devices
 from research.communication.message import Expected, expected_sum
-from research.data import FederatedDataset
+from research.data import Cohorts, FederatedDataset
 from research.errors import UserError
 from research.losses import Totals
 from research.losses.loss import divisor
+from research.methods.state import Batch, StepMetrics
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.spmd.layout import bytes_per_device
-from research.privacy import Ledger
+from research.privacy import Ledger, StepKeys
 from research.privacy.keys import NOISE
 from research.privacy.noise import KEY
-from research.recipe import Batch, StepMetrics
+from research.recipe import RunStep
 
 NOT_FINITE = "clients_not_finite"
 """The metric that tells such clients from absent ones, in a run that has both."""
@@ -53,12 +44,40 @@ CLIENT_INFO = (
 """Names of the arrays of a batch that describe a client. All others are examples."""
 
 
-class RoundOfRun(Round):
+@dataclass(frozen=True)
+class MethodOfRun(FederatedMethod):
+    """A method whose clients a run draws."""
+
+    def keys(self, setup: Setup) -> StepKeys | None:
+        """Returns the keys of private sampling and noise (None: nothing is private)."""
+        return None
+
+    def cohorts(self, setup: Setup) -> Cohorts:
+        """Returns the clients and the batches of each round."""
+        data = setup.data
+        assert isinstance(data, FederatedDataset), "prepare_data comes first"
+        devices = setup.mesh.shape["replica"]
+        keys = self.keys(setup)
+        return Cohorts(
+            data.train,
+            data.train_clients,
+            self.clients_per_round,
+            self.local_work(setup.batch_size),
+            setup.seed,
+            self.sampling,
+            self.failure_rate,
+            devices,
+            self.rows_per_round(data.num_clients, devices),
+            None if keys is None else keys.sampling,
+        )
+
+
+class RoundOfRun(Round[RunStep]):
     """A server and its clients. Evaluations use the server's model, or the mean of its models."""
 
     takes_inputs = True
 
-    def __init__(self, algorithm: FederatedMethod, setup: Setup):
+    def __init__(self, algorithm: MethodOfRun, setup: Setup):
         """Raises UserError for a model with BatchNorm, if the aggregation is not a plain mean."""
         single = setup.run_step()
         algorithm = algorithm.for_stacks(single.lists)
@@ -76,7 +95,7 @@ class RoundOfRun(Round):
         optimizer = single.fitted(with_inputs(server, single, setup.steps), is_outer=True)
         super().__init__(single, algorithm, aggregation, optimizer, data.num_clients)
 
-        self.sent = SentPart.of(single)
+        self.sent = single.sent
         self.local = local_optimizer(setup.optimizer, single, setup.steps)
         self.copies = algorithm.num_server_models()
         if isinstance(data, FederatedDataset):
@@ -261,8 +280,7 @@ class RoundOfRun(Round):
         Fine-tuning is no round, and often follows the last one. So a schedule inside the optimizer
         starts again, and counts the steps of the fine-tuning.
         """
-        assert isinstance(client.training, LocalTraining)
-        training = client.training._replace(optimizer=self.local.transformation)
+        training = training_of(client)._replace(optimizer=self.local.transformation)
         return self.algorithm.personalized(client._replace(training=training))
 
     def advance(self, state: FederatedState, batch: Batch) -> tuple[FederatedState, StepMetrics]:

@@ -25,12 +25,8 @@ from jax.sharding import PartitionSpec as P
 
 from research.aggregation import SecureSum
 from research.aggregation.secure import MIN_CLIENTS
-from research.algorithms.batching_step import BatchingStep
 from research.algorithms.federated.engine.aggregation import GROUPING, Aggregation
-from research.algorithms.federated.engine.method import (
-    FederatedMethod,
-    add_sums,
-)
+from research.algorithms.federated.engine.method import FederatedMethod, add_sums
 from research.algorithms.federated.engine.round import (
     ALL_EXAMPLES,
     ClientResults,
@@ -51,16 +47,17 @@ from research.algorithms.federated.engine.step_shapes import (
     Way,
     Ways,
 )
-from research.algorithms.step_state import CheckedBatches, Inputs, State, StepCounter
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.data.federated.cohorts import DeviceExamples, check_cohort, given_round
 from research.errors import RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_of_cost
+from research.methods.batching_step import BatchingStep
+from research.methods.stack import check_divides
+from research.methods.state import Batch, StepMetrics
+from research.methods.step_state import CheckedBatches, Inputs, State, StepCounter
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
-from research.recipe import Batch, StepMetrics
-from research.recipe.stack import check_divides
 
 OF_RUNS = "failure_rate", "stragglers", "attack", "fine_tuning_steps", "local_statistics"
 """The settings for which a run chooses or evaluates the clients itself."""

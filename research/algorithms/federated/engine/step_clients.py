@@ -1,6 +1,6 @@
 """A user's step as the local training of a client, and as the server's model in a `Round`."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import copy
 from functools import cached_property
 from typing import NamedTuple, NoReturn, Self
@@ -8,30 +8,22 @@ from typing import NamedTuple, NoReturn, Self
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.federated.engine.method import (
-    ChangeGradient,
-    Client,
-    Largest,
-    LastStep,
-)
+from research.algorithms.federated.engine.method import ChangeGradient, Client, Largest, LastStep
 from research.algorithms.federated.engine.parts import fill
-from research.algorithms.federated.engine.round import (
-    FederatedState,
-    Round,
-)
+from research.algorithms.federated.engine.round import FederatedState, Round
 from research.algorithms.federated.engine.step_shapes import WAY, Ways
-from research.algorithms.proven_update import ProvenUpdate, with_schedules_at
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.errors import UserError
 from research.losses import Totals
+from research.methods.proven_update import ProvenUpdate, with_schedules_at
+from research.methods.state import Batch, StepMetrics, Sums, TrainState
 from research.models.model import Extras
 from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.direction import check_direction
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.local_steps.statistics import Kind
-from research.recipe import Batch, StepMetrics, Sums, TrainState
 
 TINY_GRADIENT = 2.0**-20
 """The entries of a gradient that no optimizer clips."""
@@ -52,9 +44,6 @@ class ModelOfStep(ProvenUpdate):
     def start(self, weights: Tree = None) -> tuple[Tree, Tree]:
         model = self.initial(weights)
         return model.parameters, model.buffers
-
-    def with_statistics(self, buffers: Tree, changed: Callable[..., Tree], *others: Tree) -> Tree:
-        return jax.tree.map(changed, buffers, *others)
 
     def metrics(
         self, step: jax.Array, sums: Sums, gradient_norm: jax.Array, parameter_norm: jax.Array
@@ -215,8 +204,13 @@ class _TrainingOfStep:
                 f"keeps {roles.arrays[moments[0]].name}: use SGD without momentum, or FedAvg"
             )
 
-    @property
-    def model(self) -> NoReturn:
+    def gradient(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> NoReturn:
+        self._refuse_loss()
+
+    def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> NoReturn:
+        self._refuse_loss()
+
+    def _refuse_loss(self) -> NoReturn:
         raise UserError(
             f"{self._method} calls the loss outside of a local step: give your loss to "
             "`research.Experiment.from_loss`"

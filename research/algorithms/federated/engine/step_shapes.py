@@ -22,6 +22,7 @@ from jax.extend.core import Jaxpr
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.errors import UserError, in_one_line, place_of_error
+from research.methods.state import Batch
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import equations_of, pruned
 from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
@@ -29,7 +30,6 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.local_steps.masks import can_mask, masked
 from research.parallel.local_steps.sizes import Outline, SizeInputs
-from research.recipe import Batch
 
 MOST_MASKED = 2**29
 """Number of entries that a masked step may compute. It has no microbatches, remat or kernels."""

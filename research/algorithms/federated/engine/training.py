@@ -6,14 +6,13 @@ import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.engine import State
-from research.algorithms.federated.engine.method import FederatedMethod
-from research.algorithms.federated.engine.run_round import RoundOfRun
+from research.algorithms.federated.engine.run_round import MethodOfRun, RoundOfRun
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base.configuration import option_name
 from research.data import FederatedDataset, HeldOut, Source
 from research.errors import UserError
+from research.methods.engine import State
 from research.parallel.spmd.layout import BatchLayout, batch_sharding
 from research.recipe.evaluation.totals import (
     MAX_LISTED,
@@ -47,7 +46,7 @@ class FederatedTraining(Training):
 
     engine: RoundOfRun
 
-    def __init__(self, algorithm: FederatedMethod, setup: Setup, engine: RoundOfRun):
+    def __init__(self, algorithm: MethodOfRun, setup: Setup, engine: RoundOfRun):
         mesh, cohort = setup.mesh, engine.population.cohort
         batch_size = -(-EVALUATION_BATCH_SIZE // mesh.size) * mesh.size
         super().__init__(

@@ -1,19 +1,11 @@
-"""The base class of algorithms with differential privacy for every example.
-
-The privacy budget (ε, δ) holds for adding or removing one example, or one of the data's `units`. It
-determines the noise. A subclass returns its batches, and describes its clipping and noise by a
-`Mechanism`. `mechanism.py` has the training step, and says what the guarantee covers.
-"""
+"""The base class of algorithms with differential privacy for every example, as a run builds it."""
 
 import operator
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from statistics import NormalDist
 from typing import ClassVar, Self
 
 import jax
-from jax.sharding import Mesh
 
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
 from research.algorithms.own_loss import TreeModule
@@ -23,40 +15,32 @@ from research.algorithms.private.engine.clipping import (
     padded_batch,
 )
 from research.algorithms.private.engine.mechanism import Mechanism, PrivateEngine
+from research.algorithms.private.engine.method import PrivateMethod, check_axes
+from research.algorithms.private.engine.step import PrivateStep
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
-from research.base.configuration import InnerShare, PositiveFloat, PositiveInt
-from research.base.meanings import STATE, declare
-from research.data import Dataset, DistillationData, PoissonBatches, Source
+from research.base.configuration import PositiveInt
+from research.data import Dataset, DistillationData, PoissonBatches
 from research.data.dataset import by_unit
 from research.data.privacy_units import UnitExamples
 from research.data.schema import Schema
 from research.data.shapes import ShapesOnly
 from research.errors import UserError
-from research.optimizers import Optimizer
-from research.parallel.library.choice.widths import Workload
+from research.methods.state import without_shardings
 from research.parallel.rewrites.offload import Offload
-from research.parallel.spmd.layout import BatchLayout, batch_sharding, devices_of_batch
-from research.parallel.spmd.mesh import MeshConfig
-from research.privacy import (
-    Account,
-    Budget,
-    Event,
-    Plan,
-    SimulationSeed,
-    StepKeys,
-)
+from research.parallel.spmd.layout import BatchLayout, batch_sharding
+from research.parallel.steps.jit import Jit
+from research.privacy import Account, Budget, Event, Plan, StepKeys
 from research.privacy.accounting import Spent
 from research.privacy.clipping import MIXED_EXAMPLES
 from research.recipe import BuiltModel, RunStep
-from research.recipe.state import without_shardings
 from research.recipe.traits import never_updated
 
 
 def private_engine(
     single: RunStep, mechanism: Mechanism, microbatches: int, norm_method: NormMethod = "auto"
-) -> PrivateEngine:
+) -> PrivateEngine[RunStep]:
     """Returns the engine of a run. Raises UserError for models and meshes that mix examples."""
     check_separable(single.built)
     if mechanism.exact_summands is not None and norm_method == "ghost":
@@ -110,16 +94,7 @@ def check_separable(built: BuiltModel) -> None:
         )
     if built.has_batch_statistics:
         raise UserError(MIXED_EXAMPLES)
-    _check_axes(built.mesh.shape)
-
-
-def _check_axes(sizes: Mapping[str, int]) -> None:
-    for axis, other in (("stage", "data"), ("expert", "data"), ("context", "tensor")):
-        if (size := sizes[axis]) > 1:
-            raise UserError(
-                "private training clips the gradient of each example, which is not implemented "
-                f"for --mesh.{axis} {size}: use --mesh.{axis} 1, and --mesh.{other} {size}"
-            )
+    check_axes(built.mesh.shape)
 
 
 def _size_of_unit(setup: Setup) -> int:
@@ -145,74 +120,26 @@ def budget_of_units(budget: Budget, data: Dataset) -> Budget:
 
 
 @dataclass(frozen=True)
-class PrivateAlgorithm(AuditableAlgorithm):
+class PrivateAlgorithm(PrivateMethod, AuditableAlgorithm):
     """Base of algorithms with a privacy budget for every training example."""
-
-    epsilon: PositiveFloat = 8.0
-    """ε: privacy budget for one example, person or document. The run ends before the step that
-    would exceed it."""
-
-    delta: InnerShare = 1e-5
-    """δ: probability with which the guarantee may fail, below 1 / number of training examples."""
-
-    noise_multiplier: PositiveFloat | None = None
-    """z: standard deviation of the noise, in units of the clipping norm (None: the smallest with
-    which the budget lasts for --run.steps)."""
-
-    clip_norm: PositiveFloat = 1.0
-    """C: largest norm of an example's gradient. Longer gradients are scaled down."""
-
-    clip_by_layer: bool = field(default=False, metadata=declare(STATE))
-    """Whether each of m layers is clipped to C/√m, instead of the whole gradient to C."""
-
-    norm_method: NormMethod = "auto"
-    """How the gradients' norms are computed: per_example (from the gradient of each example), ghost
-    (from the factors of matmuls, convolutions and lookups), or auto (the cheaper way for each
-    weight). A weight of any other operation keeps the gradient of each example."""
-
-    microbatch: PositiveInt | None = None
-    """Number of examples that a device clips at a time. A smaller number needs less memory (None:
-    the fastest number that fits, by an estimate)."""
-
-    exact_noise: bool = False
-    """Whether sums and noise are exact integers. Otherwise, the low bits of floats reveal a little
-    to attackers who know nearly all examples."""
-
-    seed: SimulationSeed | None = None
-    """Makes noise and sampling repeatable, for simulations. The run then protects nobody, because
-    config.json has the seed (None: secret random keys)."""
 
     examples_per_unit: PositiveInt | None = field(default=None, kw_only=True)
     """k: number of examples of a sampled person or document that are clipped together. A larger
     unit gives another sample in each step (None: 8, or 1 for sequences of tokens)."""
 
-    uses_replicas: ClassVar[bool] = False
     offloads: ClassVar[tuple[Offload, ...]] = ("optimizer",)
     allows_turns: ClassVar[bool] = False
     allows_streams: ClassVar[bool] = False
     varying_steps: ClassVar[bool] = True
-    estimates_schema: ClassVar[bool] = True
     smallest_audited_batch: ClassVar[int] = 1  # an empty batch is possible anyway
-    uses_cycle: ClassVar[bool] = False
-    """Whether batches are groups of examples in a fixed cycle, instead of Poisson samples."""
 
-    def batches(
-        self, source: Source, event: Event, rows: int, microbatches: int, keys: StepKeys
-    ) -> PoissonBatches:
-        """Returns the batches, which have `rows` rows. The `event` describes their sampling."""
-        raise NotImplementedError
-
-    def mechanism(self, plan: Plan, keys: StepKeys) -> Mechanism:
-        """Returns the clipping and the noise of a resolved algorithm."""
-        return Mechanism(
-            plan.event,
-            plan.expected,
-            self.clip_norm,
-            keys,
-            self.clip_by_layer,
-            bands=self.num_bands(),
-            exact_summands=plan.most if self.exact_noise else None,
-        )
+    def around(self, step: Jit) -> PrivateStep:
+        if self.canaries or self.examples_per_unit:
+            raise UserError(
+                "a step has no canaries and no units of several examples: leave that setting out, "
+                "or give your loss to `research.Experiment.from_loss`"
+            )
+        return PrivateStep(step, self)
 
     def plan(self, setup: Setup) -> Plan:
         """Returns the noise, the sampling and the batch size. Raises UserError for an impossible
@@ -223,19 +150,6 @@ class PrivateAlgorithm(AuditableAlgorithm):
         if (is_drawn or is_restored) and batch <= examples + 4 * examples**0.5:
             batch = min(batch, examples)  # such a split has its share of the examples on average
         return self.plan_for(self.budget_for(setup.data), examples, batch, setup.steps)
-
-    def plan_for(self, budget: Budget, examples: int, batch: int, steps: int) -> Plan:
-        """Is `plan` for so many `examples`, of which a step has `batch` on average."""
-        return budget.plan(examples, batch, steps, self.noise_multiplier, self.uses_cycle)
-
-    def num_bands(self) -> int:
-        """Returns the number of steps over which the noise is correlated."""
-        return 1
-
-    @property
-    def budget(self) -> Budget:
-        """The privacy budget for one example."""
-        return Budget(self.epsilon, self.delta, "example")
 
     def budget_for(self, data: Dataset) -> Budget:
         """Returns the budget for a unit of `data`, with the releases that its schema has made."""
@@ -251,16 +165,6 @@ class PrivateAlgorithm(AuditableAlgorithm):
         """Returns the reasons why ε does not hold for `data`."""
         return data.privacy_violations("example")
 
-    def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
-        super().check(mesh, optimizer, batch_size)
-        _check_axes(vars(mesh))
-        if optimizer.microbatches > 1:
-            raise UserError(
-                f"--optimizer.microbatches {optimizer.microbatches} needs batches of a fixed size, "
-                "and the size of private batches varies: use --algorithm.microbatch, the number of "
-                "examples that a device clips at a time"
-            )
-
     def prepare_data(self, data: Dataset, seed: int) -> Dataset:
         if isinstance(data.train, DistillationData):
             raise UserError(
@@ -275,13 +179,6 @@ class PrivateAlgorithm(AuditableAlgorithm):
                 f"{size}: leave it out"
             )
         return super().prepare_data(by_unit(data, 1 if self.canaries else size), seed)
-
-    def microbatch_for(self, workload: Workload, mesh: Mesh, units: float, size: int = 1) -> int:
-        """Returns the stated `microbatch`, or else the best one by estimate. A step has so many
-        `units` on average, each with the examples of this `size`."""
-        stores_gradients = self.norm_method == "per_example" or self.exact_noise
-        sample = NormalDist(units, units**0.5) * size / devices_of_batch(mesh)
-        return self.microbatch or workload.costs.num_examples(sample, stores_gradients)
 
     def _microbatch_in(self, setup: Setup) -> int:
         return self.microbatch_for(

@@ -23,24 +23,29 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.local_update import LocalUpdate
 from research.base import Tree
 from research.data.privacy_units import SIZES
 from research.losses import Totals
 from research.losses.loss import divisor
+from research.methods.fixed_parameters import without_gradients
+from research.methods.local_update import LocalUpdate
+from research.methods.stack import zeros_of
+from research.methods.state import Batch, Sums
 from research.models.model import Extras
 from research.models.wrapping.own_collectives import without_manual_axes
 from research.parallel.gradients.accumulation import scattered_once
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
-from research.parallel.spmd.layout import constrain_only, devices_of_batch, into_microbatches
+from research.parallel.spmd.layout import (
+    BatchLayout,
+    constrain_only,
+    devices_of_batch,
+    into_microbatches,
+)
 from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy import ClipFactors, Groups, clip_factors
 from research.privacy.exact_noise import Grid
 from research.privacy.factoring import with_factors
 from research.privacy.ghost_clipping import Norms, dense, is_factored, squared_norms, weighted_sum
-from research.recipe import Batch, Sums
-from research.recipe.gradient_average import without_gradients
-from research.recipe.stack import zeros_of
 
 LEAST_ACCURACY = 0.998
 """Share of its right length that ghost clipping must be sure to give an example. Rounding to
@@ -76,6 +81,19 @@ class ClipMicrobatch(Protocol):
     def __call__(
         self, model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array, earlier: Tree = None
     ) -> ClippedSum: ...
+
+
+class Clipping(NamedTuple):
+    """The way in which an algorithm clips a microbatch on its mesh."""
+
+    summed: Callable[[tuple[Tree, Tree], Batch, jax.Array], Tree]
+    """`summed((parameters, buffers), rows, bounds)`: the clipped sum over all devices."""
+    layout: BatchLayout
+    """The rows of a microbatch, on all devices."""
+    groups: int = 1
+    """Number of `bounds`."""
+    grid: Grid | None = None
+    """The grid of the sum, if that has integers."""
 
 
 def weights_of_examples(rows: Batch) -> jax.Array:

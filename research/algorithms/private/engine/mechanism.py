@@ -23,17 +23,20 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.engine import Engine
-from research.algorithms.local_update import SHARED, LocalUpdate
 from research.algorithms.private.engine.clipping import (
     ClippedSum,
+    Clipping,
     GradientOfRow,
     NormMethod,
     per_example,
     sum_over_microbatches,
 )
-from research.algorithms.sensitivity import Clipping
 from research.base import Tree
+from research.methods.engine import Engine
+from research.methods.local_update import SHARED, LocalUpdate
+from research.methods.stack import with_leading_axis
+from research.methods.state import OF_THE_UPDATE, Batch, StepMetrics, Sums, TrainState
+from research.models.model import num_rows
 from research.parallel.layer_stacks.paths import NO_LISTS
 from research.parallel.spmd.fsdp import shardings_of
 from research.parallel.spmd.layout import BatchLayout, abstract, batch_sharding, constrain
@@ -53,9 +56,6 @@ from research.privacy import accounting as ledger
 from research.privacy.exact_noise import EXACT_NOISE, CountNoise, Grid
 from research.privacy.keys import DROPOUT, NOISE, derive
 from research.privacy.noise import COUNTS, KEY, KEY_WORDS, key_words
-from research.recipe import Batch, RunStep, StepMetrics, Sums, TrainState, num_rows
-from research.recipe.stack import with_leading_axis
-from research.recipe.step import OF_THE_UPDATE
 
 FOLLOWS_SUM = "follows_sum"
 """The entry of a batch that has this field of the `Secrets`."""
@@ -97,7 +97,7 @@ class Secrets(NamedTuple):
     follows_sum: jax.Array | None  # [] uint32: 1 if the noise also depends on the clipped sum
 
 
-class PrivateEngine[Single: LocalUpdate = RunStep](Engine[Single]):
+class PrivateEngine[Single: LocalUpdate](Engine[Single]):
     """Updates a `single` model with the noisy mean of its examples' clipped gradients."""
 
     def __init__(

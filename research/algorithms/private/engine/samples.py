@@ -11,7 +11,7 @@ from research.data import PoissonBatches
 from research.data.source import RowSource, current, failure
 from research.data.user_examples import copied
 from research.errors import RunError
-from research.recipe import Batch
+from research.methods.state import Batch
 
 Transform = Callable[[Tree, np.random.Generator], Tree]
 """`transform(example, generator)` returns the changed example."""

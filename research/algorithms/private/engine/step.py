@@ -23,19 +23,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.around_step import AlgorithmStep
-from research.algorithms.batching_step import BatchingStep, batch_arguments
-from research.algorithms.local_update import SHARED
-from research.algorithms.private.engine.base import PrivateAlgorithm
-from research.algorithms.private.engine.clipping import (
-    padded_batch,
-)
+from research.algorithms.private.engine.clipping import padded_batch
 from research.algorithms.private.engine.mechanism import (
     FOLLOWS_SUM,
     Mechanism,
     PrivateEngine,
     PrivateState,
 )
+from research.algorithms.private.engine.method import PrivateMethod
 from research.algorithms.private.engine.samples import (
     IndexedExamples,
     RowsOf,
@@ -43,8 +38,6 @@ from research.algorithms.private.engine.samples import (
     Transform,
     is_source,
 )
-from research.algorithms.proven_update import BesideSample, ProvenUpdate, check_one_gradient
-from research.algorithms.step_state import Inputs, State, StepCounter
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import SecretInputs
@@ -54,6 +47,12 @@ from research.errors import BudgetReached, RunError, UserError, in_one_line, pla
 from research.hosts.group.log import inform
 from research.hosts.group.processes import on_process_0
 from research.losses import Totals
+from research.methods.around_step import AlgorithmStep
+from research.methods.batching_step import BatchingStep, batch_arguments
+from research.methods.local_update import SHARED
+from research.methods.proven_update import BesideSample, ProvenUpdate, check_one_gradient
+from research.methods.state import Batch, Sums
+from research.methods.step_state import Inputs, State, StepCounter
 from research.models.model import Extras
 from research.optimizers import SGD
 from research.parallel.gradients.step import SummedFunction, Weights
@@ -65,15 +64,8 @@ from research.parallel.rewrites.order import RewriteSettings, call_with_passes
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.gradient import Differentiate, Objective, by_jax
 from research.parallel.steps.jit import Jit
-from research.privacy import (
-    Account,
-    Event,
-    Ledger,
-    StepKeys,
-    accounting,
-)
+from research.privacy import Account, Event, Ledger, StepKeys, accounting
 from research.privacy.secret_file import load_secret, write_secret
-from research.recipe import Batch, Sums
 from research.run_folder.own_loop import OwnLoop
 
 DIGEST_WORDS = 8
@@ -98,12 +90,7 @@ class PrivateStep(BatchingStep):
 
     _is_private = True
 
-    def __init__(self, step: Jit, algorithm: PrivateAlgorithm):
-        if algorithm.canaries or algorithm.examples_per_unit:
-            raise UserError(
-                "a step has no canaries and no units of several examples: leave that setting out, "
-                "or give your loss to `research.Experiment.from_loss`"
-            )
+    def __init__(self, step: Jit, algorithm: PrivateMethod):
         if step._of_shard.mesh is None:  # the plans of ordinary steps do not suit single examples
             options = replace(step._of_shard, mesh={"data": -1}, timed=False)
             step = Jit(step._function, step._stated, options, step._devices)

@@ -25,8 +25,7 @@ from research.aggregation.robust import PlainMean, RobustRule, combine_gathered
 from research.algorithms.algorithm import Algorithm
 from research.algorithms.replicated.engine.replicas import ReplicaEngine
 from research.algorithms.replicated.engine.rule import Rule, on_part
-from research.algorithms.replicated.engine.step import ReplicatedStep
-from research.algorithms.sent_part import SentPart
+from research.algorithms.replicated.engine.step import ReplicatedStep, SetupOfStep
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training, on_shared_batches
 from research.base import Tree
@@ -37,6 +36,7 @@ from research.data import Partition, federate
 from research.data.federated.partition import Division
 from research.data.federated.replica_batches import ReplicaBatches
 from research.errors import UserError
+from research.methods.stack import Schedule, check_divides, schedule_for
 from research.models.parameters import without_model
 from research.optimizers import Optimizer, ScheduledOptimizer
 from research.optimizers.groups import with_rate_factors
@@ -46,7 +46,6 @@ from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.rewrites.offload import Offload
 from research.parallel.steps.jit import Jit
 from research.recipe import RunStep
-from research.recipe.stack import Schedule, check_divides, schedule_for
 
 
 @dataclass(frozen=True)
@@ -119,7 +118,7 @@ class ReplicatedAlgorithm(Algorithm):
         )
         rule = self.rule(setup, replicas)
         if not self._sends_everything():
-            rule = on_part(rule, SentPart.of(single))
+            rule = on_part(rule, single.sent)
         if clips:
             rule = _with_local_clipping(setup, rule, single)
         schedule: Schedule = "vmap" if self.schedule == "vmap" else "scan"
@@ -139,7 +138,11 @@ class ReplicatedAlgorithm(Algorithm):
         if type(self).build is not ReplicatedAlgorithm.build:  # that may change the training
             super().around(step)
         schedule = None if self.schedule == "auto" else self.schedule  # a step times nothing
-        return ReplicatedStep(step, self, self.rule, schedule, self.drops_replicas())
+
+        def rule(setup: SetupOfStep, replicas: Replicas) -> Rule:
+            return self.rule(cast(Setup, setup), replicas)
+
+        return ReplicatedStep(step, self, rule, schedule, self.drops_replicas())
 
     def _sends_everything(self) -> bool:
         return False

@@ -16,8 +16,8 @@ Over `replica`, a device sends the messages of the rule, and some scalars for th
 import math
 from collections.abc import Callable
 from copy import copy
-from functools import cached_property, partial
-from typing import Any, NamedTuple, cast
+from functools import partial
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -25,9 +25,6 @@ import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.engine import Engine
-from research.algorithms.integer_state import mean_of_rows
-from research.algorithms.local_update import SHARED, LocalUpdate
 from research.algorithms.replicated.engine.rule import (
     Rule,
     ScheduledMessages,
@@ -46,16 +43,20 @@ from research.communication.collective import DEVICE, LOCAL_REPLICA, on_devices
 from research.communication.message import Expected
 from research.hosts.system.device_memory import fetched
 from research.losses.loss import RESERVED, divisor
-from research.parallel.spmd.layout import abstract, axes_of_dimension
-from research.recipe import Batch, RunStep, StepMetrics, TrainState
-from research.recipe.stack import (
-    Schedule,
-    map_models,
-    replica_at,
-    stack_copies,
-    stacked_sharding,
+from research.methods.engine import Engine
+from research.methods.integer_means import mean_of_rows
+from research.methods.local_update import SHARED, LocalUpdate
+from research.methods.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
+from research.methods.state import (
+    Batch,
+    Begun,
+    Hooks,
+    OfReplicas,
+    StepMetrics,
+    TrainState,
+    without_shardings,
 )
-from research.recipe.state import Begun, Hooks, OfReplicas, without_shardings
+from research.parallel.spmd.layout import abstract, axes_of_dimension
 
 LOGGED = (
     *RESERVED,
@@ -227,7 +228,7 @@ class _Exchanges:
         return with_dtypes_of(before, replica)
 
 
-class ReplicaEngine[Single: LocalUpdate = RunStep](Engine[Single]):
+class ReplicaEngine[Single: LocalUpdate](Engine[Single]):
     """Trains the `replicas` of a `single` model, which exchange by a `rule`.
 
     With `drop`, a replica whose gradient is not finite is left out of the averages, sums and
@@ -348,19 +349,15 @@ class ReplicaEngine[Single: LocalUpdate = RunStep](Engine[Single]):
         earlier, now = (bytes_at(self._messages, max(step - n, 0)) for n in (2, 1))
         return {"consensus_distance": consensus_distance(state.parameters)} if now > earlier else {}
 
-    def costly_metrics(self, state: ReplicatedState, batch: Batch) -> dict[str, Any]:
-        return {"distance_before_exchange": self._distance_after_update(state, batch)}
-
-    @cached_property
-    def _distance_after_update(self) -> Any:
+    def costly_metrics(self, state: ReplicatedState, batch: Batch) -> StepMetrics:
         local = copy(self)
         local.rule = self.rule._replace(on_parameters=unchanged)
-        jit = cast(RunStep, self.single).jit
-        return jit(lambda *inputs: consensus_distance(local.advance(*inputs)[0].parameters))
+        after, _ = local.advance(state, batch)
+        return {"distance_before_exchange": consensus_distance(after.parameters)}
 
     # For a run ------------------------------------------------------------------------------------
 
-    def evaluated(self: "ReplicaEngine", state: ReplicatedState) -> tuple[Tree, Tree]:
+    def evaluated(self, state: ReplicatedState) -> tuple[Tree, Tree]:
         """Returns the mean parameters and buffers of all replicas."""
         parameters = jax.tree.map(fetched, self.single.trained(state))
         buffers = state.replicas.buffers

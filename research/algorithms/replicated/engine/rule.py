@@ -18,11 +18,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication import Message, Replicas, StepContext, messages_sent, sent
 from research.communication.message import Expected
 from research.errors import UserError
+from research.methods.fixed_parameters import SentPart
 
 When = Callable[[Any], Any]
 """`when(step)`: a condition on the step number, which starts at 0. It accepts an integer or an

@@ -7,38 +7,37 @@ weights. A rule that exchanges gradients does so within the step, at `research.v
 import math
 from collections.abc import Callable
 from functools import cache, partial
-from typing import NamedTuple, NoReturn, cast
+from typing import NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import AlgorithmStep
-from research.algorithms.integer_state import mean_of_rows
-from research.algorithms.proven_update import ProvenUpdate, arrays_in, is_schedule
 from research.algorithms.replicated.engine.replicas import Replica, ReplicaEngine, ReplicatedState
 from research.algorithms.replicated.engine.rule import Rule, unchanged
-from research.algorithms.setup import Setup
-from research.algorithms.step_state import CheckedBatches, Inputs, State
 from research.base import Tree
 from research.communication import Replicas
 from research.communication.collective import DEVICE, leaves_by_name
 from research.errors import UserError
 from research.hosts.system.device_memory import fetched
-from research.parallel.layer_stacks.find import outer_layers
-from research.parallel.layer_stacks.stored_parameters import Parameter
-from research.parallel.library.losses.trees import names_of
-from research.parallel.local_steps.local_step import LocalStep
-from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.steps.jit import Jit
-from research.recipe.stack import (
+from research.methods.around_step import AlgorithmStep
+from research.methods.integer_means import mean_of_rows
+from research.methods.method import Method
+from research.methods.proven_update import ProvenUpdate, arrays_in, is_schedule
+from research.methods.stack import (
     Schedule,
     check_divides,
     replica_at,
     schedule_for,
     stacked_sharding,
 )
+from research.methods.step_state import CheckedBatches, Inputs, State
+from research.parallel.layer_stacks.find import outer_layers
+from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.parallel.library.losses.trees import names_of
+from research.parallel.local_steps.local_step import LocalStep
+from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.steps.jit import Jit
 
 
 class Exchanged(NamedTuple):
@@ -58,8 +57,8 @@ class ReplicatedStep(AlgorithmStep):
     def __init__(
         self,
         step: Jit,
-        algorithm: Algorithm,
-        rule: Callable[[Setup, Replicas], Rule],
+        algorithm: Method,
+        rule: Callable[["SetupOfStep", Replicas], Rule],
         schedule: Schedule | None,
         drops: bool,
     ):
@@ -83,7 +82,7 @@ class ReplicatedStep(AlgorithmStep):
         replicas = Replicas(
             devices, self._count // devices, describe=lambda name: layers.get(name, Parameter())
         )
-        return self._rule_for(cast(Setup, _SetupOfStep(self._method, local)), replicas), replicas
+        return self._rule_for(SetupOfStep(self._method, local), replicas), replicas
 
     def _with_roles(self, local: LocalStep) -> LocalStep:
         rule, _ = self._rule(local)
@@ -187,7 +186,7 @@ def _layers_by_name(local: LocalStep) -> dict[str, Parameter]:
     return described
 
 
-class _SetupOfStep:
+class SetupOfStep:
     """Takes the place of an experiment's `Setup`, and refuses what a step does not tell."""
 
     pipeline = PipelineConfig()

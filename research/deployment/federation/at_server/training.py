@@ -23,7 +23,6 @@ import numpy as np
 
 from research.aggregation.groups import assign_groups
 from research.aggregation.stages import AggregationContext
-from research.algorithms.engine import State
 from research.algorithms.federated.engine.aggregation import SeparateUpdates, num_client_stages
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.algorithms.federated.engine.method import FederatedMethod
@@ -53,6 +52,7 @@ from research.deployment.federation.secure_sums import (
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import RunError
 from research.hosts.group.log import warn_of_failure
+from research.methods.engine import State
 from research.optimizers.groups import name_of
 from research.parallel.spmd.compilation import compiler_options
 from research.privacy.noise import KEY

@@ -49,10 +49,10 @@ from research.deployment.federation.server_setup import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import inform_once, warn_of_cost
+from research.methods.stack import replica_at
+from research.methods.state import Batch
 from research.parallel.spmd.compilation import compiler_options
 from research.privacy.keys import KEY_BYTES, NOISE, SimulatedKeys
-from research.recipe import Batch
-from research.recipe.stack import replica_at
 from research.runs.loop.probe import Probe
 from research.runs.preparation.kernels import choose_kernels
 from research.runs.preparation.setup import RunSetup

@@ -36,7 +36,7 @@ from research.deployment.federation.server_setup import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment
 from research.losses import Totals
-from research.recipe import Batch
+from research.methods.state import Batch
 
 
 class Round(NamedTuple):

@@ -1,7 +1,7 @@
 """An engine turns the step of one model into the step of an algorithm.
 
-Each family has one engine, which is a set of pure functions around a `LocalUpdate`. A run compiles
-them as its `Programs`. `research.jit(algorithm=...)` compiles the same ones in an `AlgorithmStep`.
+Each family has one engine, which is a set of pure functions around a `LocalUpdate`. A run and
+`research.jit(algorithm=...)` compile the same ones.
 A family writes `initial`, `advance` and `_placed`. The other methods answer the questions of a run.
 """
 
@@ -10,31 +10,20 @@ from typing import Any, ClassVar, Final
 
 import jax
 import numpy as np
-from flax import nnx
 from jax.sharding import NamedSharding, PartitionSpec
 from jax.stages import Wrapped
 
-from research.algorithms.local_update import LocalUpdate
 from research.base import Tree
 from research.communication.message import Expected
-from research.hosts.system.device_memory import fetched
-from research.losses import Totals
-from research.parallel.compiling.excess_traffic import Needs
+from research.methods.local_update import LocalUpdate
+from research.methods.state import NO_HOOKS, Batch, StepMetrics
 from research.parallel.spmd.fsdp import shardings_of
 from research.parallel.spmd.layout import into_microbatches
-from research.recipe import Batch, RunStep
-from research.recipe.evaluation.one_model import (
-    evaluated_totals,
-    exported_parameters,
-    predictor,
-    totals_of_each,
-)
-from research.recipe.state import NO_HOOKS
 
 State = Any
 
 
-class Engine[Single: LocalUpdate = RunStep]:
+class Engine[Single: LocalUpdate]:
     """The functions of an algorithm on one mesh. The defaults train a single model."""
 
     model_fields: ClassVar[tuple[str, ...]] = "parameters", "buffers", "optimizer"
@@ -60,7 +49,7 @@ class Engine[Single: LocalUpdate = RunStep]:
         self.metric_sharding = self.replicated
 
     def initial(self, weights: Tree = None) -> State:
-        """Returns the state before the first step. See `RunStep.start` for the `weights`."""
+        """Returns the state before the first step. It has any given `weights`."""
         return self.single.initial(weights)
 
     def advance(self, state: State, batch: Batch) -> tuple[State, Tree]:
@@ -93,35 +82,11 @@ class Engine[Single: LocalUpdate = RunStep]:
     # The trained model ----------------------------------------------------------------------------
 
     is_ensemble: bool = False
-    """Whether `model` combines the outputs of several `modules`."""
+    """Whether it combines the outputs of several members."""
 
-    def evaluated(self: "Engine", state: State) -> tuple[Tree, Tree]:
+    def evaluated(self, state: State) -> tuple[Tree, Tree]:
         """Returns the parameters and buffers that evaluations use."""
         return self.single.trained(state), state.buffers
-
-    def totals(self: "Engine", state: State, batch: Batch) -> Totals:
-        """Returns the totals of an evaluation over the `batch`."""
-        return evaluated_totals(self.single, *self.evaluated(state), batch)
-
-    def totals_of_each(self: "Engine", state: State, batch: Batch) -> Totals:
-        """Returns the same for each example."""
-        return totals_of_each(self.single, *self.evaluated(state), batch)
-
-    def model(self: "Engine", state: State) -> Any:
-        """Returns the trained model, which can be called on inputs [batch, ...]."""
-        return predictor(self.single, *self.evaluated(state))
-
-    def parameters(self: "Engine", state: State) -> Tree:
-        """Returns the parameters of the trained model for an export, in the layout of the model."""
-        return exported_parameters(self.single, *self.evaluated(state))
-
-    def modules(self: "Engine", state: State) -> list[Any]:
-        """Returns the Flax modules of the trained model. All processes must call this."""
-        model = self.model(state)
-        module = model if isinstance(model, nnx.Module) else model.module
-        if self.single.plan.offload:
-            nnx.update(module, jax.tree.map(fetched, nnx.state(module)))
-        return [module]
 
     # For the loop ---------------------------------------------------------------------------------
 
@@ -145,8 +110,9 @@ class Engine[Single: LocalUpdate = RunStep]:
         """Returns `extra_metrics` that need the `state` before the logged `step` (from 1)."""
         return {}
 
-    def costly_metrics(self: "Engine", state: State, batch: Batch) -> dict[str, Any]:
-        """Returns metrics of the next step that repeat a part of it, for `--run.log-layers`."""
+    def costly_metrics(self, state: State, batch: Batch) -> StepMetrics:
+        """Returns metrics of the next step that repeat a part of it, for `--run.log-layers`. A run
+        compiles this function."""
         return {}
 
     def check_predicts(self) -> None:
@@ -167,7 +133,7 @@ class Engine[Single: LocalUpdate = RunStep]:
 
     # For a look inside: gradients, norms and drift. No step calls these ---------------------------
 
-    def one_model(self: "Engine", state: State) -> tuple[Tree, Tree]:
+    def one_model(self, state: State) -> tuple[Tree, Tree]:
         """Returns the parameters and buffers that are being trained, without a moving average: the
         server's, or the mean of all copies."""
         parameters = state.parameters
@@ -217,11 +183,3 @@ class Engine[Single: LocalUpdate = RunStep]:
         """Returns the steps after `start` (from 1) that send a scheduled message for the first
         time. They connect devices, and may take much longer than the steps before them."""
         return []
-
-    def needs(self: "Engine") -> Needs | None:
-        """Returns the sizes that decide what a step sends, if it is one update of each model."""
-        if not self.takes_turns:
-            return None
-        single = self.single
-        weights = single.shards, single.built.frozen.abstract
-        return Needs(self.mesh.shape, *weights, single.plan.microbatches, self.models_per_device)

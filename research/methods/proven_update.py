@@ -17,18 +17,11 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
-from research.algorithms.local_update import SHARED
 from research.base import Tree
 from research.errors import UserError
 from research.losses.loss import mean_loss
-from research.parallel.compiling.program_inputs import ProgramInputs
-from research.parallel.layer_stacks.paths import NO_LISTS
-from research.parallel.local_steps.local_step import LocalStep, OnGradients, Selection
-from research.parallel.spmd.fsdp import shardings_of
-from research.parallel.spmd.layout import abstract
-from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
-from research.parallel.steps.modules import merge_modules
-from research.recipe.state import (
+from research.methods.local_update import SHARED
+from research.methods.state import (
     Batch,
     Begun,
     Hooks,
@@ -38,6 +31,13 @@ from research.recipe.state import (
     TrainState,
     as_it_is,
 )
+from research.parallel.compiling.program_inputs import ProgramInputs
+from research.parallel.layer_stacks.paths import NO_LISTS
+from research.parallel.local_steps.local_step import LocalStep, OnGradients, Selection
+from research.parallel.spmd.fsdp import shardings_of
+from research.parallel.spmd.layout import abstract
+from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
+from research.parallel.steps.modules import merge_modules
 
 EXAMPLES = "examples"
 """The entry of a batch with the arrays [examples, ...], by their numbers among the inputs."""
@@ -96,6 +96,12 @@ class ProvenUpdate:
 
     def as_shards(self, parameters: Tree) -> Tree:
         return parameters
+
+    def trained(self, state: Tree) -> Tree:
+        return state.parameters
+
+    def with_statistics(self, buffers: Tree, changed: Callable[..., Tree], *others: Tree) -> Tree:
+        return jax.tree.map(changed, buffers, *others)
 
     def with_metrics(self, results: Tree, metrics: Callable[[], StepMetrics]) -> Tree:
         return results

@@ -8,13 +8,9 @@ import jax
 from jax.sharding import NamedSharding
 
 from research.base import Tree
-from research.base.step_calls import (
-    ReportingState,
-)
+from research.base.step_calls import ReportingState
 from research.parallel.library.placing.step_shardings import StepShardings
-from research.parallel.local_steps.local_step import (
-    LocalStep,
-)
+from research.parallel.local_steps.local_step import LocalStep
 
 
 @jax.tree_util.register_dataclass

@@ -1,40 +1,16 @@
-"""Takes fixed parameters, and batches that are not finite, out of a gradient.
+"""Skips the batches of a run that are not finite.
 
 `screened` takes a batch that is not finite out of everything but the optimizer, which skips it
 itself. The number of such batches travels among the sums of a step. So every family that adds the
 sums of its replicas, members or clients also counts their skipped batches.
 """
 
-from collections.abc import Callable
-
 import jax
 import jax.numpy as jnp
-from jax.typing import ArrayLike
 
 from research.base import Tree
+from research.methods.state import StepMetrics, Sums
 from research.optimizers.optimizer import SKIPPED_IN_STEP, is_finite
-from research.recipe.state import StepMetrics, Sums
-
-
-def without_gradients(parameters: Tree, fixed: Tree) -> Tree:
-    """Returns `parameters`, of which the `fixed` ones have a gradient of 0."""
-    return where_fixed(fixed, jax.lax.stop_gradient, parameters)
-
-
-def zeros_if_fixed(gradients: Tree, fixed: Tree) -> Tree:
-    """Returns `gradients` with zeros for the `fixed` parameters."""
-    return where_fixed(fixed, jnp.zeros_like, gradients)
-
-
-def where_fixed(fixed: Tree, function: Callable[..., jax.Array], tree: Tree, *others: Tree) -> Tree:
-    """Returns `tree` with `function(leaf, *others)` in its `fixed` arrays and layers."""
-
-    def select(leaf: jax.Array, mask: ArrayLike, *rest: object) -> jax.Array:
-        if jnp.ndim(mask):  # [layers, 1, ...], for a stack of which only some layers are fixed
-            return jnp.where(mask, function(leaf, *rest), leaf)
-        return function(leaf, *rest) if mask else leaf
-
-    return jax.tree.map(select, tree, fixed, *others)
 
 
 def screened(

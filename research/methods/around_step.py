@@ -18,11 +18,21 @@ import jax
 import jax.numpy as jnp
 from jax.stages import Lowered
 
-from research.algorithms.algorithm import Algorithm, refuse_complex
-from research.algorithms.engine import Engine
-from research.algorithms.local_update import SHARED
-from research.algorithms.proven_update import EXAMPLES, ProvenUpdate
-from research.algorithms.step_state import (
+from research.base import Tree
+from research.base.configuration import check_range, field_types, is_shipped
+from research.base.plain_text import listed
+from research.base.spelling import spelled_as_arguments
+from research.base.step_calls import AsWritten, after_traced_step, before_traced_step, live_steps
+from research.errors import UserError, located
+from research.hosts.group.log import log
+from research.hosts.system.device_memory import fetched
+from research.methods.engine import Engine
+from research.methods.local_update import SHARED
+from research.methods.method import Method, refuse_complex
+from research.methods.proven_update import EXAMPLES, ProvenUpdate
+from research.methods.stack import stack_copies
+from research.methods.state import Batch
+from research.methods.step_state import (
     CheckedBatches,
     Inputs,
     State,
@@ -33,19 +43,6 @@ from research.algorithms.step_state import (
     parts_of,
     with_names,
 )
-from research.base import Tree
-from research.base.configuration import check_range, field_types, is_shipped
-from research.base.plain_text import listed
-from research.base.spelling import spelled_as_arguments
-from research.base.step_calls import (
-    AsWritten,
-    after_traced_step,
-    before_traced_step,
-    live_steps,
-)
-from research.errors import UserError, located
-from research.hosts.group.log import log
-from research.hosts.system.device_memory import fetched
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.library.checking.comparison import Call
@@ -69,8 +66,6 @@ from research.parallel.steps.initial_state import Creation, creation_of
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
 from research.parallel.steps.survey import forward_program
-from research.recipe import Batch
-from research.recipe.stack import stack_copies
 
 
 class AlgorithmStep:
@@ -80,7 +75,7 @@ class AlgorithmStep:
     """Whether the examples are secret. Then a failed guard of the model raises nothing, and no
     padding is skipped, since either would reveal something about them."""
 
-    def __init__(self, step: Jit, algorithm: Algorithm, copies: int | None):
+    def __init__(self, step: Jit, algorithm: Method, copies: int | None):
         """The algorithm computes so many `copies` of the model in a call (None: any number)."""
         update_wrapper(self, step._function, updated=())
         self._step = step

@@ -1,8 +1,8 @@
 """What an engine needs of one model's step.
 
 `research.value_and_grad` cuts a step into the part before the gradient and the part after it. A run
-states the roles of its arrays, and its `RunStep` is a `LocalUpdate`. A user's step gets them by
-proof, and becomes a `ProvenUpdate`. An engine does not know which of the two it has.
+states the roles of its arrays, and a user's step gets them by proof. An engine does not know which
+of the two it has.
 """
 
 from collections.abc import Callable
@@ -12,9 +12,9 @@ import jax
 from jax.sharding import Mesh
 
 from research.base import Tree
+from research.methods.state import Batch, Begun, Hooks, OfReplicas, StepMetrics, Sums, TrainState
 from research.parallel.compiling.program_inputs import ProgramInputs
 from research.parallel.layer_stacks.paths import StackedLists
-from research.recipe.state import Batch, Begun, Hooks, OfReplicas, StepMetrics, Sums, TrainState
 
 SHARED = "shared"
 """The entry of a batch that has no examples, if there is one. Every model gets all of it."""
@@ -47,6 +47,13 @@ class LocalUpdate(Protocol):
 
     def as_shards(self, parameters: Tree) -> Tree:
         """Returns `parameters` with the shardings of a gradient."""
+
+    def trained(self, state: Tree) -> Tree:
+        """Returns the parameters of an engine's `state` that count as the result, such as their
+        moving average."""
+
+    def with_statistics(self, buffers: Tree, changed: Callable[..., Tree], *others: Tree) -> Tree:
+        """Returns `buffers` with `changed(buffer, *others)` in place of those that steps change."""
 
     def with_metrics(self, results: Tree, metrics: Callable[[], StepMetrics]) -> Tree:
         """Returns the `results` of a step, with an engine's `metrics` if they have room."""

@@ -1,9 +1,10 @@
-"""The part of a model that replicas, workers and clients send: the parameters that train.
+"""Keeps fixed parameters out of gradients, and out of what replicas, workers and clients send.
 
 A rate factor of 0 freezes a parameter. Everybody has the same copy of it, so messages have None in
 its place. A stack of layers is sent whole if any of its layers trains.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import dropwhile
 from typing import Self
@@ -11,9 +12,30 @@ from typing import Self
 import jax
 import jax.numpy as jnp
 from jax.tree_util import DictKey, KeyPath
+from jax.typing import ArrayLike
 
 from research.base import Tree
-from research.recipe import RunStep
+
+
+def without_gradients(parameters: Tree, fixed: Tree) -> Tree:
+    """Returns `parameters`, of which the `fixed` ones have a gradient of 0."""
+    return where_fixed(fixed, jax.lax.stop_gradient, parameters)
+
+
+def zeros_if_fixed(gradients: Tree, fixed: Tree) -> Tree:
+    """Returns `gradients` with zeros for the `fixed` parameters."""
+    return where_fixed(fixed, jnp.zeros_like, gradients)
+
+
+def where_fixed(fixed: Tree, function: Callable[..., jax.Array], tree: Tree, *others: Tree) -> Tree:
+    """Returns `tree` with `function(leaf, *others)` in its `fixed` arrays and layers."""
+
+    def select(leaf: jax.Array, mask: ArrayLike, *rest: object) -> jax.Array:
+        if jnp.ndim(mask):  # [layers, 1, ...], for a stack of which only some layers are fixed
+            return jnp.where(mask, function(leaf, *rest), leaf)
+        return function(leaf, *rest) if mask else leaf
+
+    return jax.tree.map(select, tree, fixed, *others)
 
 
 @dataclass(frozen=True)
@@ -24,11 +46,11 @@ class SentPart:
     """Paths of the parameters that are not sent."""
 
     @classmethod
-    def of(cls, single: RunStep) -> Self:
-        """Returns the parameters that the optimizer or `after_step` changes."""
-        assigned, _ = single.after_step.changes  # such as the moving average in a teacher
+    def of(cls, fixed: Tree, assigned: Tree) -> Self:
+        """Returns the parameters that are not `fixed`, or that are `assigned` after an update, as
+        the moving average in a teacher is."""
         is_assigned = dict(jax.tree.leaves_with_path(assigned))
-        masks = jax.tree.leaves_with_path(single.fixed)
+        masks = jax.tree.leaves_with_path(fixed)
         frozen = frozenset(path for path, mask in masks if mask is True and not is_assigned[path])
         return cls(frozen) if len(frozen) < len(masks) else cls()  # exchanges need an array
 

@@ -1,16 +1,14 @@
-"""The state of one model, its batches, and the sums over a batch."""
+"""The state of one model, its batches, its sums, and the changes of a method to its update."""
 
-from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
-from jax.tree_util import KeyPath
+import optax
 
 from research.base import Tree
 from research.losses import Totals
 from research.models.model import Extras
-from research.parallel.spmd.layout import ArrayPath
 
 Batch = dict[str, Any]
 """Arrays [batch, ...] by name: `inputs`, and usually `targets`. Optional entries are `weights` (of
@@ -22,6 +20,9 @@ StepMetrics = dict[str, jax.Array]
 the update and without penalties), the other metrics of the loss such as `accuracy`, `gradient_norm`
 (before clipping), `parameter_norm` (after the update), `learning_rate` (if it is known), and the
 penalties and statistics of the model (divided by the number of targets)."""
+
+OF_THE_UPDATE = {"gradient_norm", "parameter_norm", "learning_rate"}
+"""The metrics that are no means over examples."""
 
 
 class TrainState(NamedTuple):
@@ -85,37 +86,25 @@ Gradient = tuple[Tree, tuple[Sums, Tree]]
 """The gradient of a sum over a batch, and (the sums, the updated buffers), as from `jax.grad`."""
 
 
-def as_weights(arrays: Mapping[ArrayPath, object]) -> Tree:
-    """Returns parameters and buffers, given by their paths, in one nested dict. It keeps their
-    order, because JAX could not sort a stack `layers.kernel` and a buffer `layers.0.mean`."""
-    weights: Tree = OrderedDict()
-    for (*parents, name), array in arrays.items():
-        node = weights
-        for key in parents:
-            node = node.setdefault(key, OrderedDict())
-        node[name] = array
-    return weights
-
-
-def with_weights(initial: tuple[Tree, Tree], weights: Tree) -> tuple[Tree, Tree]:
-    """Returns `initial` parameters and buffers, with the arrays that `weights` has in their place.
-
-    Raises ValueError for an array that the model lacks, or that has another shape.
-    """
-    unused = dict(jax.tree_util.tree_leaves_with_path(weights))
-
-    def choose(path: KeyPath, leaf: jax.Array) -> jax.Array:
-        weight = unused.pop(path, leaf)
-        if weight.shape != leaf.shape:
-            raise ValueError(f"{jax.tree_util.keystr(path)} is {weight.shape}, not {leaf.shape}")
-        return weight.astype(leaf.dtype)
-
-    parameters, buffers = (jax.tree_util.tree_map_with_path(choose, part) for part in initial)
-    if unused:
-        raise ValueError(f"the model has no {jax.tree_util.keystr(next(iter(unused)))}")
-    return parameters, buffers
-
-
 def without_shardings(tree: Tree) -> Tree:
     """Returns the shapes of all arrays."""
     return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), tree)
+
+
+def apply_gradients(
+    optimizer: optax.GradientTransformation,
+    gradients: Tree,
+    parameters: Tree,
+    state: Tree,
+    loss: jax.Array | None = None,
+    change: Callable[[Tree], Tree] = as_it_is,
+) -> tuple[Tree, Tree]:
+    """Returns the `parameters` and the optimizer's `state` after one update.
+
+    Some optimizers read the `loss`. `change` scales or exchanges the update before it is added.
+    """
+    extra = {} if loss is None else {"value": loss}
+    update = optax.with_extra_args_support(optimizer).update
+    with jax.named_scope("optimizer"):
+        updates, state = update(gradients, state, parameters, **extra)
+        return optax.apply_updates(parameters, change(updates)), state

@@ -12,11 +12,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import AlgorithmStep
 from research.base import Tree
 from research.base.risks import accepting, refuse_unless_accepted
 from research.errors import UserError
+from research.methods.around_step import AlgorithmStep
+from research.methods.method import Method
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
@@ -50,7 +50,7 @@ def _name_in_waiver(origin: str) -> str:
 class BatchingStep(AlgorithmStep):
     """A step whose local batches are like the one of `init`."""
 
-    def __init__(self, step: Jit, algorithm: Algorithm, copies: int | None):
+    def __init__(self, step: Jit, algorithm: Method, copies: int | None):
         super().__init__(step, algorithm, copies)
         self._batch_of = cache(_shapes_of_batch)
 
