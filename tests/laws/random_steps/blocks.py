@@ -465,7 +465,8 @@ OPTIMIZERS = {
     "first_masked": optax.chain(
         SGD, optax.masked(optax.set_to_zero(), by_path(lambda p, w: depth_of(p) == 1))
     ),
-    "lars": optax.lars(10.0, weight_decay=0.01),
+    # A bias of zeros has no trust ratio, so a large rate would saturate the next step.
+    "lars": optax.lars(0.1, weight_decay=0.01, trust_coefficient=0.1),
     "unitwise": optax.chain(optax.adaptive_grad_clip(0.01), SGD),
     "adafactor": optax.adafactor(0.03, min_dim_size_to_factor=4, eps=1e-8),
     "noise": optax.chain(optax.add_noise(1e-4, 0.5, 0), SGD),
