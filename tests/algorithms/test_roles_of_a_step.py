@@ -3,11 +3,20 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import nnx
 
 import research
-from research.algorithms import DPSGD, DiLoCo, FedAvg, GradientAveraging, LocalSGD, Scaffold
+from research.algorithms import (
+    DPSGD,
+    DeepEnsemble,
+    DiLoCo,
+    FedAvg,
+    GradientAveraging,
+    LocalSGD,
+    Scaffold,
+)
 from research.errors import RunError, UserError
 from tests.algorithms.own_steps import BATCHES, assert_close
 from tests.parallel.kernels.test_cudnn_attention import needs_compiler
@@ -143,6 +152,16 @@ def test_any_formula_of_the_outputs_is_that_of_the_whole_batch():
 
     step, state = started(function, lambda: W)
     assert_close(step(state, X)[1:], function(W, X)[1:])
+
+
+def test_a_ratio_keeps_the_sum_of_a_replica_that_has_no_count():
+    def function(w, x):
+        return descend(w, x), abs(x @ w).sum() / jnp.maximum((x[:, 0] == 9).sum(), 1)
+
+    x = X.copy()
+    x[:3, 0] = 9
+    step, state = started(function, lambda: W)
+    assert_close(step(state, x)[1], function(W, x)[1])
 
 
 def test_a_formula_of_a_loss_after_an_update_is_that_of_the_whole_batch():
@@ -373,6 +392,147 @@ def test_scaffold_does_not_train_in_silence_with_two_rates():
     step, state = started(function, lambda: (W, W), algorithm=algorithm)
     with pytest.raises(RunError, match="not finite"):
         step.unreplicate(step(step(state, {0: X, 1: -X}), {0: X, 1: -X}))
+
+
+@pytest.mark.ci_cases("masked")
+@pytest.mark.parametrize("update", ["masked", "projected"])
+def test_scaffold_finds_the_rate_of_an_update_that_holds_some_entries(update):
+    def updated(w, gradient):
+        if update == "masked":
+            return w - 0.1 * (np.arange(8) > 0) * gradient
+        return jnp.maximum(w - 0.1 * gradient, 0)
+
+    algorithm = Scaffold(clients_per_round=1, partition=research.data.IID(num_clients=1))
+    step, state = started(
+        lambda w, x: updated(w, research.grad(loss)(w, x)), lambda: W, algorithm=algorithm
+    )
+    [variate] = jax.tree.leaves(step(state, {0: X}).algorithm.server)
+    assert_close(variate, (W - updated(W, jax.grad(loss)(W, X))) / 0.1)
+
+
+def test_the_results_of_a_round_are_those_of_all_its_examples():
+    def results(w, x):
+        errors = (x @ w - x) ** 2
+        mask = x > 0.5
+        value = (errors * mask).sum() / jnp.maximum(mask.sum(), 1)
+        hits = ((x @ w)[:, 0] > 0).sum()
+        large = (x[:, 1] > 0).sum()
+        return value, (jnp.exp(value), hits, large, hits / large)
+
+    def function(w, x):
+        outputs, gradient = research.value_and_grad(results, has_aux=True)(w, x)
+        return w - 0 * gradient, outputs
+
+    # The clients have whole batches, one without targets, a short one and a single example.
+    x = X[:20] * np.linspace(0, 3, 20, dtype="f4")[:, None] ** 2
+    step, state = started(function, lambda: W, x[:4], algorithm=FedAvg(clients_per_round=2))
+    assert_close(step(state, {0: x[:11], 1: x[11:]})[1], results(W, x))
+
+
+@pytest.mark.parametrize(
+    "result",
+    [lambda total, x: jnp.sqrt((x**2).mean()), lambda total, x: jnp.sqrt(total) / len(x)],
+    ids=["another mean", "the size of the batch"],
+)
+def test_a_round_refuses_a_formula_that_its_other_results_do_not_give(result):
+    def function(w, x):
+        total = abs(x @ w).sum()
+        return descend(w, x), total, result(total, x)
+
+    with pytest.raises(UserError, match="result `2` is no sum, mean or extreme"):
+        started(function, lambda: W, algorithm=FedAvg(clients_per_round=1))
+
+
+def test_a_round_averages_a_term_of_the_loss():
+    def with_spread(w, x):
+        spread = (x @ w).std()
+        return loss(w, x) + spread, spread
+
+    def function(w, x):
+        gradient, spread = research.grad(with_spread, has_aux=True)(w, x)
+        return w - gradient, spread
+
+    step, _ = started(function, lambda: W, algorithm=FedAvg(clients_per_round=1))
+    assert "FedAvg trains 64 weights" in repr(step)
+
+
+@pytest.mark.parametrize(
+    "algorithm", [None, FedAvg(clients_per_round=1)], ids=["replicas", "round"]
+)
+@pytest.mark.parametrize("share", [len, lambda x: (x > 0).sum()], ids=["examples", "hits"])
+def test_a_result_must_not_show_a_total_of_the_state(algorithm, share):
+    def function(s, x):
+        return {"w": descend(s["w"], x), "total": s["total"] + share(x)}, s["total"] + share(x)
+
+    with pytest.raises(UserError, match=r"reads .*total.*, a total of which"):
+        started(function, lambda: {"w": W, "total": jnp.int32(0)}, algorithm=algorithm)
+
+
+def test_replicas_refuse_a_weight_that_only_jax_differentiates():
+    def function(s, x, key="other"):
+        other = s["other"] - jax.grad(loss)(s[key], x)
+        return {"w": descend(s["w"], x), "other": other}
+
+    with pytest.raises(UserError, match=r"other.* is trained by JAX's own gradient"):
+        started(function, lambda: {"w": W, "other": W})
+    step, _ = started(lambda s, x: function(s, x, "w"), lambda: {"w": W, "other": W})
+    assert names_of_weights(step) == {"w"}  # a sum of its gradients is a statistic
+
+
+def with_warm_up(s, x):
+    rate = jnp.minimum(s["t"] / 5, 1)
+    return s | {"w": s["w"] - rate * research.grad(loss)(s["w"], x), "t": s["t"] + 1}
+
+
+def with_decay(s, x):
+    return s | {"w": s["w"] - 0.9 ** s["t"] * research.grad(loss)(s["w"], x), "t": s["t"] + 1}
+
+
+def with_earlier_weights(s, x):
+    return s | {"w": descend(s["w"], x) + 0.5 * (s["w"] - s["other"]), "other": s["w"]}
+
+
+def with_corrected_momentum(s, x):
+    t = s["t"] + 1
+    momentum = 0.9 * s["other"] + 0.1 * research.grad(loss)(s["w"], x)
+    return {"w": s["w"] - momentum / (1 - 0.9**t), "other": momentum, "t": t}
+
+
+def as_client(function):
+    def create():
+        return {"w": W, "other": 0 * W, "t": jnp.int32(0)}
+
+    return started(function, create, algorithm=FedAvg(clients_per_round=1))
+
+
+@pytest.mark.parametrize("function", [with_warm_up, with_decay, with_earlier_weights])
+def test_a_client_refuses_to_renew_what_must_outlast_its_round(function):
+    with pytest.raises(UserError, match="starts anew in each round, but"):
+        as_client(function)
+
+
+def test_a_client_renews_the_count_of_its_own_momentum():
+    step, state = as_client(with_corrected_momentum)
+    assert_close(step.unreplicate(step(state, {0: X}))["w"], W - jax.grad(loss)(W, X))
+
+
+def test_a_client_refuses_to_accumulate_across_rounds():
+    optimizer = optax.MultiSteps(optax.sgd(0.1), 2)
+
+    def function(w, moments, x):
+        updates, moments = optimizer.update(research.grad(loss)(w, x), moments)
+        return w + updates, moments
+
+    with pytest.raises(UserError, match="would lose the batches"):
+        started(function, lambda: (W, optimizer.init(W)), algorithm=FedAvg(clients_per_round=1))
+
+
+def test_the_members_of_an_ensemble_must_differ_in_their_weights_or_their_rows():
+    step, state = started(descend, lambda key: W, algorithm=DeepEnsemble(members=2))
+    with pytest.raises(UserError, match="they would stay equal"):
+        step(state, np.tile(X[:16], (2, 1)))
+    first, second = step.members(step(state, X))
+    assert not np.allclose(first, second)
 
 
 def test_a_flag_of_the_gradient_covers_all_replicas():

@@ -12,10 +12,12 @@ from research.algorithms.replicated.engine.rule import Rule, unchanged
 from research.algorithms.replicated.engine.step import ReplicatedStep
 from research.base import Tree
 from research.errors import UserError
+from research.hosts.system.device_memory import fetched
+from research.hosts.system.jax_internals import is_tracing
 from research.methods.around_step import traced_creation
 from research.methods.method import Method
 from research.methods.stack import Schedule, replica_at
-from research.methods.step_state import State
+from research.methods.step_state import Inputs, State
 from research.parallel.jaxprs.strict_flags import lifting_flags
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.initial_state import Creation
@@ -33,9 +35,11 @@ class EnsembleStep(ReplicatedStep):
     """A step of `research.jit` that trains the members of an ensemble."""
 
     _copies_name = "members"
+    _exchanges = False
 
     def __init__(self, step: Jit, algorithm: Method, schedule: Schedule | None):
         super().__init__(step, algorithm, lambda *_: NO_EXCHANGE, schedule, drops=False)
+        self._has_unlike_members = False
 
     def init(self, create: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:
         """Creates all members. It differs from the `init` of other algorithms in one way:
@@ -62,6 +66,20 @@ class EnsembleStep(ReplicatedStep):
         members = jax.vmap(member)(jnp.arange(self._count))
         return self._start(local, replica_at(members, 0))._replace(arrays=members)
 
+    def _used(self, arguments: tuple[Tree, ...], state: State, inputs: Inputs) -> Inputs:
+        """Raises UserError at the first call if nothing can ever part the members."""
+        local = self._first
+        if self._has_unlike_members or self._count == 1 or local.roles.keys or is_tracing():
+            return inputs
+        rows = jax.tree.map(lambda x: x.reshape(self._count, -1), local.rows_first(inputs.batch))
+        if _are_equal(rows) and _are_equal(state.arrays):
+            raise UserError(
+                "all members have the same weights and the same examples, so they would stay "
+                "equal: let `create` use its key, or give each member its own rows of the batch"
+            )
+        self._has_unlike_members = True
+        return inputs
+
     @lifting_flags
     def members(self, state: Tree) -> list[Tree]:
         """Returns your own pytree or NNX module for each member.
@@ -78,3 +96,9 @@ class EnsembleStep(ReplicatedStep):
             "the mean weights of an ensemble are no model: call `step.members(state)`, and "
             "average the members' predictions"
         )
+
+
+@jax.jit
+def _are_equal(members: Tree) -> jax.Array:
+    arrays = map(fetched, jax.tree.leaves(members))
+    return jnp.all(jnp.stack([jnp.all(rows == rows[0]) for rows in arrays]))

@@ -11,7 +11,7 @@ result cannot depend on an input that is not among its sources.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property, partial, reduce
 from operator import or_
@@ -113,9 +113,9 @@ class Dataflow:
         """The sources of each draw of random numbers."""
         self._inputs = [1 << number for number in range(count)]
         self._marked: dict[str, list[Sources]] = defaultdict(list)
-        self.sources = _walk(self.program, self._inputs, self._of_equation)
+        self.sources = self.walk(self._of_equation)
         """The sources of each output."""
-        self.direct_sources = _walk(self.program, self._inputs, self._outside_of_losses)
+        self.direct_sources = self.walk(self._outside_of_losses)
         """The sources that reach each output, other than by a loss or by a test for NaN."""
 
         origins = follow_origins(self.program, [Origin(0, n) for n in range(count)], {})
@@ -128,6 +128,12 @@ class Dataflow:
             for position, array in enumerate(cut.weights):
                 array.sources = [*self._marked[_mark(number, position)]]
                 array.values = terms.marked[_mark(number, position)]
+
+    def walk(self, rule: Callable[[JaxprEqn, Var, Sources], Sources]) -> list[Sources]:
+        """Returns the sources of all outputs, if the `rule` gives those of each result."""
+        return follow_sources(
+            self.program, self._inputs, 0, rule, calls=WITH_BODIES, counts_decisions=True
+        )
 
     def running_cut(self, weights: Tree) -> CutKey:
         """Returns the cut that a later trace has reached. A step from an installed package has no
@@ -143,7 +149,7 @@ class Dataflow:
             is_smooth = any(map(is_float, equation.outvars))
             return self._outside_of_losses(equation, result, operands) if is_smooth else 0
 
-        return _walk(self.program, self._inputs, rule)
+        return self.walk(rule)
 
     def meeting_in_losses(self, batch: Sources) -> Sources:
         """Returns the inputs that reach a loss through an array that also follows the `batch`. A
@@ -158,7 +164,7 @@ class Dataflow:
                 return operands | (operands & (self.gradient - 1)) << shift
             return operands
 
-        _walk(self.program, self._inputs, rule)
+        self.walk(rule)
         return _joined(losses) >> shift
 
     def _forward(self, trace_of_step: object, objective: Objective, weights: Tree) -> Tree:
@@ -201,13 +207,6 @@ class Dataflow:
 
 def _mark(cut: int, position: int) -> str:
     return f"weight {position} of gradient {cut}"
-
-
-def _walk(
-    program: Jaxpr, inputs: Sequence[Sources], rule: Callable[[JaxprEqn, Var, Sources], Sources]
-) -> list[Sources]:
-    """Returns the sources of a program's outputs. The `rule` gives those of one result."""
-    return follow_sources(program, inputs, 0, rule, calls=WITH_BODIES, counts_decisions=True)
 
 
 def _joined(sets: Iterable[Sources]) -> Sources:

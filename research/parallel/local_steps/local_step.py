@@ -220,8 +220,8 @@ class LocalStep:
             twins: Twins | None = Twins(whole, flow, growth=1 / steps.parts)
         else:
             twins = self._larger_twins(whole, call, axes)
-        known = [number for number in range(size, len(arrays)) if number not in roles.keys]
-        self.results = Results(whole, twins, roles.outputs, axes, known)
+        self._known = [number for number in range(size, len(arrays)) if number not in roles.keys]
+        self.results = Results(whole, twins, roles.outputs, axes, self._known)
 
         self.planned = steps.planned(self._call)
         self.plan: StepPlan = self.planned.plan
@@ -315,6 +315,16 @@ class LocalStep:
             return Forward(program, batch, self.rows)
 
         return Workload(forward, self.plan.mesh)
+
+    def results_for(self, inputs: Sequence[jax.ShapeDtypeStruct]) -> Results:
+        """Returns the `results` of an undivided step whose `inputs` have other shapes."""
+        if [*map(jnp.shape, inputs)] == [*map(jnp.shape, self.input_shapes)]:
+            return self.results
+        call = Flat.of(self._call.call([*self.state_shapes, *inputs]))
+        flow = Dataflow(self._as_written, call)
+        axes = {number + len(self.state_shapes): axis for number, axis in self.batch_axes.items()}
+        twins = self._larger_twins(flow, call, axes)
+        return Results(flow, twins, self.roles.outputs, axes, self._known)
 
     def program_for(self, batch: Sequence[Sequence[int]]) -> Jaxpr:
         """Returns the step on the devices of a replica, with JAX's gradient, for other shapes of

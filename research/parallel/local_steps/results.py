@@ -31,7 +31,8 @@ from research.parallel.jaxprs.graph import Graph, needed_for, variables
 from research.parallel.jaxprs.rewriting import is_float, place_of, shape_of
 from research.parallel.library.losses.trees import names_of
 from research.parallel.local_steps.dataflow import Dataflow, as_sources
-from research.parallel.local_steps.statistics import EXTREMES, Kind, Statistic, Statistics
+from research.parallel.local_steps.statistics import Kind, Statistic, Statistics
+from research.parallel.local_steps.terms import CASTS
 from research.parallel.microbatches.rows import row_axes
 from research.parallel.spmd.layout import path_text
 
@@ -53,6 +54,24 @@ class Twins(NamedTuple):
     twin: Dataflow
     growth: float
     """The number of the twin's examples for each one of the `flow`. Below 1, it is a replica's."""
+
+
+class MaskedMean:
+    """A sum that a `program` divides by its `count`, or by a `divisor` like `maximum(count, 1)`."""
+
+    def __init__(self, program: Jaxpr, divisor: Var):
+        self.count = _without_floor(program, divisor)
+        self._of_count = program_for(program, [self.count], [divisor])
+
+    def divisor(self, count: jax.Array) -> jax.Array:
+        """Returns the divisor of a batch with this `count`."""
+        [divisor] = run(self._of_count, [count.astype(shape_of(self.count).dtype)], ON_THE_MESH)
+        return divisor
+
+    def numerator(self, mean: jax.Array, count: jax.Array) -> jax.Array:
+        """Returns the sum behind the `mean` of a batch. The mean of no targets may be NaN."""
+        mean = mean.astype(jnp.promote_types(mean.dtype, jnp.float32))
+        return jnp.where((count == 0) & jnp.isnan(mean), 0, mean * self.divisor(count))
 
 
 class _Value(NamedTuple):
@@ -80,16 +99,17 @@ class Results:
         known: Sequence[int],
     ):
         self._whole = whole
-        self._twins = twins
+        self.twins = twins
         self._numbers = outputs
         self._axes = axes
         self._known = {whole.program.invars[number]: number for number in known}
-        self._of_inputs = _computable(whole.program, self._known)
-        self._found: Statistics | None = None
+        self.statistics: Statistics | None = None
         if twins is not None:
             programs = twins.flow.program, twins.twin.program
-            self._found = Statistics(*programs, twins.growth, counts=self._of_inputs)
-        self.losses: list[Statistic] = self._found.losses if self._found else []
+            given = [twins.flow.program.invars[number] for number in known]
+            counts = computable(twins.flow.program, given)
+            self.statistics = Statistics(*programs, twins.growth, counts)
+        self.losses: list[Statistic] = self.statistics.losses if self.statistics else []
         """The statistics of the step's losses, as far as they are known."""
         self._outputs = [*map(self._output, outputs)]
 
@@ -100,12 +120,12 @@ class Results:
         reads_batch = flow.sources[number] & batch
         reads_gradient = flow.sources[number] & flow.gradient
         value = _Value(atom, UNKNOWN)
-        if self._twins is not None and self._found is not None:
-            first, second, _ = self._twins
+        if self.twins is not None and self.statistics is not None:
+            first, second, _ = self.twins
             axes = row_axes(first.program.outvars[number], second.program.outvars[number])
             if len(axes) == 1 and (reads_gradient or not reads_batch):
                 return _Value(atom, Statistic(Kind.ROWS), axes[0])
-            value = self._value(atom, self._found.outputs[number], axes)
+            value = self._value(atom, self.statistics.outputs[number], axes)
 
         if reads_gradient and (not reads_batch or value.statistic.kind is Kind.UNKNOWN):
             if shape_of(atom).dtype == jnp.bool:
@@ -135,7 +155,7 @@ class Results:
             return _Value(atom, Statistic(kind, statistic.power))
         return _Value(atom, UNKNOWN if statistic.kind is Kind.ROWS else statistic)
 
-    def _check_gradients(self) -> None:
+    def check_gradients(self) -> None:
         """Raises UserError for a result that follows a gradient, and does not combine."""
         flow = self._whole
         has_mean_loss = any(loss.power != 1 for loss in self.losses)
@@ -144,19 +164,17 @@ class Results:
             if not sources & flow.gradient:
                 continue
             if output.axis is not None and has_mean_loss and not sources & as_sources(self._axes):
-                raise self._refusal(
+                raise self.refusal(
                     position,
                     "is a gradient by the examples, whose scale differs in a part of the batch: "
                     "compute it outside of the step, or let the loss be a sum",
                 )
             if output.statistic.kind is Kind.UNKNOWN and shape_of(output.atom).dtype == jnp.bool:
-                raise self._refusal(
+                raise self.refusal(
                     position,
                     "tests a gradient, of which each replica or client has its own: return the "
                     "number that it tests",
                 )
-
-    # For clients --------------------------------------------------------------------------------
 
     def is_metric(self, position: int) -> bool:
         """Returns whether the output at this `position` differs by batch. A counter does not."""
@@ -173,35 +191,18 @@ class Results:
         """Returns the way in which the output at this `position` depends on the examples."""
         return self._outputs[position].statistic.kind
 
-    def check_of_round(self, rows: int) -> None:
-        """Raises UserError for a result that many batches of so many `rows` do not combine to."""
-        self._check_gradients()
-        extremes = [x.outvars for x in self._whole.program.eqns if x.primitive.name in EXTREMES]
-        for position, (atom, statistic, _) in enumerate(self._outputs):
-            if self._twins is not None:
-                number = self._numbers[position]
-                first, second, _ = self._twins
-                if row_axes(first.program.outvars[number], second.program.outvars[number]):
-                    raise self._refusal(
-                        position,
-                        "has a row for each example, but a round has many batches: leave it out, "
-                        "or return a sum, a mean or an extreme of it",
-                    )
-            elif statistic.kind is Kind.UNKNOWN:
-                is_integer = jnp.issubdtype(shape_of(atom).dtype, jnp.integer)
-                if is_integer or rows in shape_of(atom).shape or [atom] in extremes:
-                    raise self._refusal(
-                        position,
-                        "may be a count, an extreme or rows, which only a trace for another batch "
-                        "size shows: take the number of examples from the shape of the batch, or "
-                        "return a mean",
-                    )
+    def masked_mean(self, position: int) -> MaskedMean | None:
+        """Returns the masked mean at this `position`, if it is one, in the twins' `flow`."""
+        kind, power, divisor, *_ = self._outputs[position].statistic
+        if self.twins is None or kind is not Kind.SUM or power or divisor is None:
+            return None
+        return MaskedMean(self.twins.flow.program, divisor)
 
     # For replicas -------------------------------------------------------------------------------
 
     def check_whole(self) -> None:
         """Raises UserError for a result of the whole batch that the replicas' ones do not give."""
-        self._check_gradients()
+        self.check_gradients()
         steps = self._program_of_ingredients.steps if self._ingredients else []
         if sum(work_of(step.equation) for step in steps) >= SMALL_STEP:
             warn_of_cost(
@@ -225,9 +226,9 @@ class Results:
         """The last values that combine on the way to the other outputs, if nothing gives them."""
         program = self._whole.program
         sources = Graph.of(program).producers
-        is_of_replica = self._twins is not None and self._twins.growth < 1
-        paired = self._found.variables if self._found and is_of_replica else {}
-        seen = _computable(program, [*self._known, *self._returned])
+        is_of_replica = self.twins is not None and self.twins.growth < 1
+        paired = self.statistics.variables if self.statistics and is_of_replica else {}
+        seen = computable(program, [*self._known, *self._returned])
         ingredients = {}
         for position, output in enumerate(self._outputs):
             waiting = variables([output.atom]) if output.statistic.kind is Kind.UNKNOWN else []
@@ -251,10 +252,10 @@ class Results:
 
     @cached_property
     def _program_of_ingredients(self) -> Program:
-        assert self._twins is not None and self._found is not None
-        twins = [self._found.variables[variable].twin for variable in self._ingredients]
-        of_replica = self._twins.twin.program
-        program = _program_for(of_replica, of_replica.invars, twins)
+        assert self.twins is not None and self.statistics is not None
+        twins = [self.statistics.variables[variable].twin for variable in self._ingredients]
+        of_replica = self.twins.twin.program
+        program = program_for(of_replica, of_replica.invars, twins)
         if keeps_its_mesh(program):
             kinds = [output.statistic.kind for output in self._outputs]
             raise self._not_of_whole_batch(kinds.index(Kind.UNKNOWN))
@@ -305,15 +306,11 @@ class Results:
         if statistic.divisor is None:
             return jnp.mean(rows, axis=0, where=is_counted) * len(rows) ** statistic.power
 
-        counts = self._counts_of_replicas(statistic.divisor, given, len(rows))
-        total = self._computed(statistic.divisor, given)
-        has_targets = (counts != 0).reshape(is_counted.shape)  # the mean of none may be NaN
-        # With `maximum(count, 1)`, only the replicas without targets have counted too much.
-        is_least = counts == counts.min()
-        counts -= is_least * (counts.sum() - total) / is_least.sum()
-        weights = (counts / jnp.sum(counts, where=alive)).reshape(is_counted.shape)
-        mean = jnp.sum(weights * rows, axis=0, where=is_counted & has_targets)
-        return jnp.where(total == 0, rows[0], mean).astype(rows.dtype)
+        mean = MaskedMean(self._whole.program, statistic.divisor)
+        counts = self._counts_of_replicas(mean.count, given, len(rows))
+        total = jnp.sum(jax.vmap(mean.numerator)(rows, counts), axis=0, where=is_counted)
+        count = jnp.sum(counts, where=alive)
+        return jnp.where(count == 0, rows[0], total / mean.divisor(count)).astype(rows.dtype)
 
     def _counts_of_replicas(
         self, count: Var, given: Mapping[Var, jax.Array], replicas: int
@@ -329,25 +326,26 @@ class Results:
                     size = given[variable].shape[axis] // replicas
                     rows = replica * size + jnp.arange(size * replicas) % size
                     repeated[variable] = jnp.take(given[variable], rows, axis)
-            return self._computed(count, repeated) / replicas
+            return share_of(self._computed(count, repeated), replicas)
 
         return jax.lax.map(of_replica, jnp.arange(replicas))
 
     def _computed(self, atom: Atom, given: Mapping[Var, jax.Array]) -> jax.Array:
         """Returns a value of the whole batch that follows from the `given` ones."""
-        program = _program_for(self._whole.program, [*given], [atom])
+        program = program_for(self._whole.program, [*given], [atom])
         [value] = run(program, [*given.values()], ON_THE_MESH)
         return value
 
     def _not_of_whole_batch(self, position: int) -> UserError:
-        return self._refusal(
+        return self.refusal(
             position,
             "is no sum, mean or extreme over the examples, so the replicas cannot compute it for "
             "the whole batch: return the sums or the rows that it is made of, and compute it after "
             "the step",
         )
 
-    def _refusal(self, position: int, problem: str) -> UserError:
+    def refusal(self, position: int, problem: str) -> UserError:
+        """Returns the error for the output at this `position`, with its name and its line."""
         path, _ = jax.tree.leaves_with_path(self._whole.results)[self._numbers[position]]
         atom = self._outputs[position].atom
         places = (place_of(each) for each in self._whole.program.eqns if atom in each.outvars)
@@ -370,11 +368,24 @@ def _kind_of_flag(program: Jaxpr, flag: Atom) -> Kind | None:
     return FLAGS.get(name)
 
 
+def _without_floor(program: Jaxpr, divisor: Var) -> Var:
+    equation = next((each for each in program.eqns if divisor in each.outvars), None)
+    if equation is None or equation.primitive.name not in (*CASTS, "max", "add"):
+        return divisor
+    operands = variables(equation.invars)
+    return _without_floor(program, operands[0]) if len(operands) == 1 else divisor
+
+
+def share_of(count: jax.Array, copies: int) -> jax.Array:
+    """Returns the count of some examples, given that of so many `copies` of them."""
+    return count // copies if jnp.issubdtype(count.dtype, jnp.integer) else count / copies
+
+
 def _is_cheap(equation: JaxprEqn) -> bool:
     return not equation.effects and work_of(equation) == 0
 
 
-def _computable(program: Jaxpr, given: Iterable[Var]) -> set[Var]:
+def computable(program: Jaxpr, given: Iterable[Var]) -> set[Var]:
     """Returns the variables that follow from the `given` ones without a matmul."""
     computable = {*given, *program.constvars}
     for equation in program.eqns:
@@ -383,7 +394,7 @@ def _computable(program: Jaxpr, given: Iterable[Var]) -> set[Var]:
     return computable
 
 
-def _program_for(program: Jaxpr, inputs: Sequence[Var], outputs: Sequence[Atom]) -> Program:
+def program_for(program: Jaxpr, inputs: Sequence[Var], outputs: Sequence[Atom]) -> Program:
     """Returns the part of a `program` that computes some `outputs` from other variables."""
     given = {*inputs}
     equations = needed_for([x for x in program.eqns if not given.issuperset(x.outvars)], outputs)

@@ -124,7 +124,16 @@ def _with_counters_of(source, moments):
     for name in "gradient_step", "step_count":  # one call of `set` misses the inner one of a chain
         if (counter := optax.tree.get(source, name)) is not None:
             moments = optax.tree.set(moments, **{name: counter})
-    return moments
+    return jax.tree.map(_with_idle_count, source, moments, is_leaf=_is_muon)
+
+
+def _is_muon(node):
+    return isinstance(node, optax.contrib.MuonState)
+
+
+def _with_idle_count(source, own):
+    """Nor does any read the count of a Muon that has no matrix."""
+    return source if _is_muon(own) and not jax.tree.leaves(own.mu) else own
 
 
 def fedavg(problem, rounds, mu=0.0):
@@ -150,24 +159,29 @@ def fedavg(problem, rounds, mu=0.0):
             for x, mask in zip(*parts, strict=True):
                 batch = {"x": x, "mask": mask}
                 state, results = step(state, batch, model_of(server)["weights"])
-                steps.append((results, mask.shape[axis]))
+                steps.append((results, mask[-1] if axis else mask))
             states.append(state)
         average = mean(states, [examples["mask"].shape[axis] for examples in clients.values()])
         renewed = {name: server[name] for name in ("moments", "key")}
         server = with_model(average | renewed, model_of(average))
-        metrics.append(_of_round(*zip(*steps, strict=True)))
+        metrics.append(_of_round(*zip(*steps, strict=True), is_in_loop=bool(axis)))
     return server, metrics
 
 
-def _of_round(results, rows):
-    """Adds up the counts of all local steps, keeps their maximum, and averages the rest."""
+def _of_round(results, masks, is_in_loop):
+    """Adds up the counts of all local steps, keeps their maximum, and averages the rest. A loss in
+    a loop has the weight of its rows."""
+    masked = ("masked mean",) if is_in_loop else ("masked mean", "loss")
     of_round = {}
     for name in results[0]:
         values = [each[name] for each in results]
+        weights = [mask.sum() if name in masked else len(mask) for mask in masks]
         is_total = name in ("sum", "count", "examples")
-        of_round[name] = sum(values) if is_total else np.average(values, weights=rows)
+        of_round[name] = sum(values) if is_total else np.average(values, weights=weights)
         if name == "largest":
             of_round[name] = max(values)
+    if "root" in of_round:
+        of_round["root"] = np.sqrt(of_round["loss"])
     return of_round
 
 

@@ -302,6 +302,8 @@ def draw(seed, subject=None):
     if subject == "stale gradients":  # a worker sends one gradient, whose whole step is scaled
         optimizer = "sgd" if case.optimizer == "schedule-free" else case.optimizer
         case = without(case, "scan", "two losses")._replace(optimizer=optimizer)
+    if subject in ("fedavg", "fedprox"):  # a round would lose the batches that it holds
+        case = without(case, "MultiSteps")
     hides_weights = case.view == "masked" or "masters" in case.habits
     if subject == "fedprox" and hides_weights:  # it refuses these in a loop
         case = without(case, "scan")

@@ -147,7 +147,6 @@ class FederatedStep(BatchingStep):
         check_divides(cohort, local.mesh, "clients", "clients_per_round =")
         per_device = cohort // local.mesh.shape[DEVICE]
         algorithm = algorithm.with_schedule(local.workload(), per_device, local.rows)
-        local.results.check_of_round(local.rows)
         model = ModelOfStep(local)
         aggregation = Aggregation(algorithm.stages([], self._num_clients))
         if not aggregation.is_mean:
@@ -215,8 +214,8 @@ class FederatedStep(BatchingStep):
         are_alike = all(isinstance(x, Mapping) and x.keys() == given[0].keys() for x in given)
         if not are_alike or not all(isinstance(n, int | np.integer) and n >= 0 for n in given[0]):
             raise UserError(
-                f"with {self._method}, {advice} in the place of the batch, as in "
-                "{0: examples, 7: examples}"
+                f"with {self._method}, {advice} in the place of the batch, each under an "
+                "integer that stays its own, as in {0: examples, 7: examples}"
             )
         clients = {}
         for number in given[0]:
@@ -559,7 +558,7 @@ def _outputs(
         elif results[local.roles.outputs[position]].dtype == jnp.bool:
             output = output.astype(bool)
         outputs[position] = output
-    return [outputs[number] for number in sorted(outputs)]
+    return round_.single.results.with_formulas([outputs[number] for number in sorted(outputs)])
 
 
 def _check_settings(algorithm: FederatedMethod) -> None:

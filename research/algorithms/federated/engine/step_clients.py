@@ -1,12 +1,13 @@
 """A user's step as the local training of a client, and as the server's model in a `Round`."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple, NoReturn, Self
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from research.algorithms.federated.engine.method import ChangeGradient, Client, Largest, LastStep
 from research.algorithms.federated.engine.parts import fill
@@ -16,13 +17,15 @@ from research.base import Tree
 from research.communication.collective import DEVICE
 from research.errors import UserError
 from research.losses import Totals
-from research.methods.proven_update import ProvenUpdate, with_schedules_at
+from research.methods.proven_update import ProvenUpdate, arrays_in, with_schedules_at
 from research.methods.state import Batch, StepMetrics, Sums, TrainState
 from research.models.model import Extras
 from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.direction import check_direction
+from research.parallel.local_steps.doubtful_roles import check_totals, schedules_of
 from research.parallel.local_steps.local_step import LocalStep
+from research.parallel.local_steps.round_results import RoundResults
 from research.parallel.local_steps.statistics import Kind
 
 TINY_GRADIENT = 2.0**-20
@@ -33,6 +36,10 @@ class ModelOfStep(ProvenUpdate):
     """Is the `ServerModel` of a step. Its buffers are the arrays that the server averages."""
 
     def __init__(self, local: LocalStep):
+        """Raises UserError for a result or a state that a round would spoil."""
+        check_totals(local)
+        _check_can_be_renewed(local)
+        self.results = RoundResults(local)
         changed = {*jax.tree.leaves(local.buffers.numbers)}
         super().__init__(local, buffers=local.select(changed - local.roles.keys))
         self.fixed = jax.tree.map(lambda _: False, local.weights.numbers)
@@ -53,6 +60,8 @@ class ModelOfStep(ProvenUpdate):
         for name, total in sums.totals.metrics.items():
             if isinstance(total, Largest):
                 total = self._as_maximum(int(name), total.value)
+            elif mean := self.results.masked_means.get(int(name)):
+                total /= mean.divisor(sums.extras.statistics[name])
             elif not results.is_total(int(name)):
                 total /= sums.totals.targets
             metrics[name] = total
@@ -64,8 +73,11 @@ class ModelOfStep(ProvenUpdate):
             return output
         return -output if jnp.issubdtype(output.dtype, jnp.floating) else ~output
 
-    def sums_of(self, outputs: Sequence[jax.Array], rows: jax.Array) -> Sums:
-        """Returns what a local step with so many `rows` adds to the results of the round."""
+    def sums_of(
+        self, outputs: Sequence[jax.Array], rows: jax.Array, counts: Mapping[int, jax.Array]
+    ) -> Sums:
+        """Returns what a local step with so many `rows` adds to the results of the round. Its
+        masked means have these `counts`."""
         count = rows.astype(jnp.float32)
         metrics: dict[str, Tree] = {}
         for position in self.metrics_of_steps:
@@ -78,7 +90,12 @@ class ModelOfStep(ProvenUpdate):
                 metrics[str(position)] = output
             else:
                 metrics[str(position)] = count * output
-        return Sums(Totals(loss=jnp.zeros(()), metrics=metrics, targets=count), Extras({}, {}))
+        targets = {}
+        for position, mean in self.results.masked_means.items():
+            metrics[str(position)] = mean.numerator(outputs[position], counts[position])
+            targets[str(position)] = counts[position].astype(jnp.float32)
+        totals = Totals(loss=jnp.zeros(()), metrics=metrics, targets=count)
+        return Sums(totals, Extras({}, targets))
 
 
 class RoundOfStep(Round[ModelOfStep]):
@@ -139,11 +156,12 @@ class _TrainingOfStep:
 
         def on_batch(local: LocalStep, examples: dict[int, jax.Array]) -> Tree:
             inputs = local.inputs_with(self._shared, examples, *self._visit, before.step)
-            return local(self._in_round(arrays), inputs, on_gradients if change else None)
+            after, outputs = local(self._in_round(arrays), inputs, on_gradients if change else None)
+            return after, outputs, self._model.results.counts(inputs)
 
         # A split client runs all ways, for the reason in `Client.loop`.
-        after, outputs = self._ways.run(local, on_batch, batch, runs_all=self.is_split)
-        sums = self._model.sums_of(outputs, rows=jnp.sum(~batch["padding"]))
+        after, outputs, counts = self._ways.run(local, on_batch, batch, runs_all=self.is_split)
+        sums = self._model.sums_of(outputs, jnp.sum(~batch["padding"]), counts)
         return TrainState(before.step + 1, *(part.of(after) for part in parts)), sums
 
     def last_step(self, client: Client) -> LastStep | None:
@@ -174,18 +192,25 @@ class _TrainingOfStep:
     @cached_property
     def learning_rate(self) -> jax.Array:
         """The rate of the step's SGD, which its answer to a known gradient shows. It is NaN if the
-        weights have different rates."""
+        entries that move have different rates."""
         self._check_plain_sgd()
+        # A mask holds some entries, and a projection lets them move only in one direction.
+        rates = self._rates(TINY_GRADIENT) + self._rates(-TINY_GRADIENT)
+        most = jnp.max(jnp.stack([*map(jnp.max, rates)]))
+        is_alike = partial(jnp.isclose, b=most, rtol=0.01, atol=0)
+        agree = [jnp.all((each == 0) | is_alike(each)) for each in rates]
+        return jnp.where(jnp.all(jnp.stack(agree)), most, jnp.nan)
+
+    def _rates(self, gradient: float) -> list[jax.Array]:
+        """Returns the rate of each entry of the weights, if it is 0 and has this `gradient`."""
         local = self._local
         zeros = jax.tree.map(jnp.zeros_like, local.weights.of(self._arrays))
-        tiny = jax.tree.map(lambda zero: zero + TINY_GRADIENT, zeros)
+        gradients = jax.tree.map(lambda zero: zero + gradient, zeros)
         arrays = self._in_round(local.weights.put(zeros, self._arrays))
-        after, _ = local.on_one_device()(
-            arrays, _without_examples(local, self._shared), lambda *_: tiny
-        )
-        moves = jnp.stack([x.ravel()[0] for x in jax.tree.leaves(local.weights.of(after))])
-        rates = -moves.astype(jnp.float32) / TINY_GRADIENT
-        return jnp.where(jnp.allclose(rates, rates[0], rtol=0.01, atol=0), rates[0], jnp.nan)
+        inputs = _without_examples(local, self._shared)
+        after, _ = local.on_one_device()(arrays, inputs, lambda *_: gradients)
+        moves = jax.tree.leaves(local.weights.of(after))
+        return [-move.astype(jnp.float32) / gradient for move in moves]
 
     @property
     def momentum(self) -> float:
@@ -215,6 +240,33 @@ class _TrainingOfStep:
             f"{self._method} calls the loss outside of a local step: give your loss to "
             "`research.Experiment.from_loss`"
         )
+
+
+def _check_can_be_renewed(local: LocalStep) -> None:
+    """Raises UserError for an array of the optimizer that must outlast a round."""
+    roles = local.roles
+    if arrays_in(local, lambda node: isinstance(node, optax.MultiStepsState)):
+        raise UserError(
+            "a client's optimizer starts anew in each round, so `optax.MultiSteps` would lose the "
+            "batches that it still holds: accumulate with a larger batch and `microbatches=`"
+        )
+    of_optax = arrays_in(local, lambda node: type(node).__module__.startswith("optax"))
+    own = {*jax.tree.leaves(local.optimizer.numbers)} - {*of_optax}
+    schedules = schedules_of(local) if own else set()
+    for number in sorted(own):
+        problem = f"{roles.arrays[number].name} starts anew in each round, but"
+        if number in schedules:
+            raise UserError(
+                f"{problem} the update reads it as a schedule does: pass the rate as an argument "
+                "of the step, or use a schedule of Optax, which counts the rounds"
+            )
+        terms = roles.flow.values[roles.successors[number]].terms
+        is_copy = any(terms[weight].added == 1 for weight in terms.keys() & {*local.model.weights})
+        if is_copy and not roles.follows_gradient(number):
+            raise UserError(
+                f"{problem} holds earlier weights, which would then be those of `create`: keep "
+                "their difference to the weights instead, as a velocity"
+            )
 
 
 def _without_examples(local: LocalStep, shared: list[Tree]) -> list[Tree]:

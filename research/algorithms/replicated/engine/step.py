@@ -35,6 +35,7 @@ from research.methods.step_state import CheckedBatches, Inputs, State
 from research.parallel.layer_stacks.find import outer_layers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.losses.trees import names_of
+from research.parallel.local_steps.doubtful_roles import check_other_gradients, check_totals
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.steps.jit import Jit
@@ -53,6 +54,7 @@ class ReplicatedStep(AlgorithmStep):
 
     _copies_name = "replicas"
     """The algorithm's setting for their number."""
+    _exchanges = True
 
     def __init__(
         self,
@@ -78,6 +80,7 @@ class ReplicatedStep(AlgorithmStep):
         devices = local.mesh.shape[DEVICE]
         if self._count > 1:
             local.results.check_whole()
+            check_totals(local)
         layers = _layers_by_name(local)
         replicas = Replicas(
             devices, self._count // devices, describe=lambda name: layers.get(name, Parameter())
@@ -98,6 +101,8 @@ class ReplicatedStep(AlgorithmStep):
         engine = ReplicaEngine(
             ProvenUpdate(local), rule, replicas, self._schedule_of(local), self._drops
         )
+        if self._count > 1 and self._exchanges:
+            check_other_gradients(local)
         if rule.on_gradients is unchanged:
             return engine
         local.check_gradients()
