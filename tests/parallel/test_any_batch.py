@@ -202,6 +202,23 @@ def test_a_changed_setting_in_a_holder_of_the_standard_library_reaches_the_step(
         assert step(np.ones(2, "float32"), settings) == 2 * beta
 
 
+@pytest.mark.parametrize("kind", [argparse.Namespace, SimpleNamespace])
+def test_a_step_tells_apart_two_namespaces_with_arrays(kind):
+    traces = []
+
+    @research.jit(mesh={"data": 1})
+    def step(x, settings):
+        traces.append(None)
+        return x @ settings.weights
+
+    x = np.ones(2, "float32")
+    assert step(x, kind(weights=np.float32([1, 2]))) == 3
+    assert step(x, kind(weights=np.float32([3, 4]))) == 7
+    traces.clear()
+    assert step(x, kind(weights=np.float32([3, 4]))) == 7
+    assert not traces
+
+
 @pytest.mark.parametrize("entry", ["shard", "argument", "closure"])
 def test_a_loss_that_pops_its_labels_finds_them_in_every_trace(entry):
     def loss(w, batch):

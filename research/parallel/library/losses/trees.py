@@ -13,7 +13,7 @@ from research.base import Tree
 from research.parallel.layer_stacks.find import Repeated
 from research.parallel.layer_stacks.paths import Path, ends_of, nested
 from research.parallel.layer_stacks.stacks import Stack, is_below
-from research.parallel.library.losses.objects import contents_of
+from research.parallel.library.losses.objects import contents_of, is_same
 
 ARRAYS = jax.Array | jax.ShapeDtypeStruct | np.ndarray | np.generic
 EVERYWHERE: frozenset[Path] = frozenset({()})
@@ -26,6 +26,17 @@ class _Static:
     value: object
     contents: object = ()
     """All else that tells two programs apart, such as the fields of the `value` at a call."""
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, _Static) or self.contents != other.contents:
+            return False
+        try:
+            return self.value is other.value or bool(self.value == other.value)
+        except ValueError, RuntimeError:  # `==` has no answer for two namespaces with arrays
+            return is_same(self.value, other.value)
+
+    def __hash__(self) -> int:
+        return hash((self.value, self.contents))
 
 
 def as_static(value: object) -> Tree:
