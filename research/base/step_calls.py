@@ -76,6 +76,8 @@ class AsWritten(NamedTuple):
     program: "Jaxpr"
     static: list[bool | int | float | str]
     """The flags, numbers and texts that Python gets as arguments."""
+    algorithm: object = None
+    """The algorithm around the step, if any. Such a step is known without the call's arguments."""
 
 
 live_steps: WeakSet[TracedStep] = WeakSet()

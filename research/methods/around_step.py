@@ -12,6 +12,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial, update_wrapper
+from types import MethodType
 from typing import cast
 
 import jax
@@ -486,7 +487,8 @@ class AlgorithmStep:
             return [*map(jnp.broadcast_to, after, map(jnp.shape, self._shapes.arrays))]
 
         call = Flat.of(((local.state_shapes, local.input_shapes), {}))
-        return AsWritten(forward_program(like_state, call), static=[])
+        stated = cast(MethodType, self._around).__self__  # a family may run with a variant of it
+        return AsWritten(forward_program(like_state, call), static=[], algorithm=stated)
 
     def _call_on_devices(
         self, devices: Sequence[jax.Device], arguments: tuple[Tree, ...]

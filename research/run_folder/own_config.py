@@ -96,11 +96,16 @@ def changes_of_training(
     phrases = []
     for name in sorted(saved.keys() & given.keys()):
         old, new = saved[name], given[name]
-        words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)}
+        words = words_in(name)
         is_place = isinstance(new, str | None) and words & OF_A_PLACE
         if old != new and (old, new) != lengths and not is_place and not words & harmless:
             phrases.append(f"{name}={new!r} (was {old!r})")
     return phrases
+
+
+def words_in(name: str) -> set[str]:
+    """Returns the words of a name such as `args.log_every` or `batchSize`, in lower case."""
+    return {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)}
 
 
 def _is_path_of(value: object, directory: str) -> bool:
@@ -134,17 +139,17 @@ def _flattened(config: object, prefix: str) -> Json:
         elif isinstance(value, str) and SECRET_NAME.search(name):
             values[name] = MASK  # scripts pass all their arguments
         else:
-            values[name] = _stored(value)
+            values[name] = stored(value)
     return values
 
 
-def _stored(value: Tree) -> Tree:
+def stored(value: Tree) -> Tree:
     """Returns a value for JSON, which is the same at each start of a script."""
     if isinstance(value, np.ndarray | np.generic | jax.Array):
         is_key = jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key)
         if is_key or value.size > MAX_NUMBERS:
             return f"{value.dtype}{list(value.shape)}"
-        return _stored(value.tolist())
+        return stored(value.tolist())
     if isinstance(value, enum.Enum):
         return value.name
     if isinstance(value, float) and not math.isfinite(value):
@@ -152,7 +157,7 @@ def _stored(value: Tree) -> Tree:
     if isinstance(value, str | int | float | None):
         return value
     if isinstance(value, list | tuple):
-        return [_stored(item) for item in value]
+        return [stored(item) for item in value]
     if isinstance(value, set | frozenset):
         return sorted(map(str, value))
     if _fields_of(value):

@@ -8,6 +8,7 @@ import pytest
 
 from research.errors import UserError
 from research.run_folder.resuming.loop_inputs import LoopInputs
+from tests.run_folder.test_own_run import open_run
 
 SCRIPT = """
 import sys, time, types, jax, numpy as np, research
@@ -101,11 +102,13 @@ def test_more_epochs_need_the_same_data_set_and_seed(start):
 def test_a_private_run_keeps_only_the_sizes_of_its_data():
     data = DATA.astype(float)
     mean, rate = data.mean(), 0.1
+    positives = int((data > 0).sum())
     inputs = LoopInputs.of_caller({})
     run = []
     for _ in run:
-        run.record(data - mean, rate)
-    assert inputs.numbers == {"mean": mean, "rate": rate} and len(inputs.arrays["data"]) > 1
+        run.record(data - mean, rate, positives)
+    assert inputs.numbers == {"mean": mean, "rate": rate, "positives": positives}
+    assert len(inputs.arrays["data"]) > 1
     stored = json.loads(json.dumps(inputs.without_examples()._asdict()))
     assert (stored["numbers"], stored["arrays"]) == ({"rate": 0.1}, {"data": [16]})
 
@@ -120,3 +123,28 @@ def test_tensors_and_tables_are_read_if_they_can_be():
     for _ in run:
         run.record(loader, table, unreadable)
     assert inputs.arrays.keys() == {"loader.dataset.tensors.0", "table"}
+
+
+def test_a_finished_loop_keeps_its_integers_and_flags_except_those_of_the_job(tmp_path):
+    def start(rows=8, is_centered=False, print_every=100, batch_size=2):
+        loader = Loader(batch_size)
+        with open_run(tmp_path, epochs=1) as run:
+            total = run.restore_or(lambda: 0.0)
+            for _ in run:
+                for batch in run.batches(loader):
+                    total += float(batch[:rows].sum() - is_centered)
+                    run.record(total, is_shown=run.step % print_every)
+
+    start()
+    start(print_every=7)
+    for name, value in {"rows": 4, "is_centered": True, "batch_size": 4}.items():
+        with pytest.raises(UserError, match=f"{name}` is {value} in place of"):
+            start(**{name: value})
+
+
+class Loader:
+    def __init__(self, batch_size):
+        self.batch_size = batch_size
+
+    def __iter__(self):
+        return iter(np.split(DATA, len(DATA) // self.batch_size))

@@ -14,10 +14,13 @@ import pytest
 from flax import nnx
 
 import research
-from research.errors import Preempted, UserError
+from research.aggregation.robust import Median
+from research.algorithms import DPSGD, DiLoCo, FedAvg, FedProx
+from research.errors import BudgetReached, Preempted, UserError
 from research.run_folder.own_config import changes_of_training
 from research.run_folder.own_loop import OwnLoop
 from research.run_folder.resuming.fingerprint import Circumstances, Fingerprint
+from research.run_folder.resuming.same_algorithm import changes_of_algorithm, settings_of
 from tests.run_folder.test_own_run import open_run, saved
 
 X = np.random.default_rng(0).normal(size=(8, 4)).astype("float32")
@@ -27,6 +30,8 @@ SCHEDULES = {
     "linear": lambda rate, steps: optax.linear_schedule(rate, 0, steps),
     "one cycle": lambda rate, steps: optax.cosine_onecycle_schedule(steps, rate),
     "stairs": lambda rate, steps: optax.piecewise_constant_schedule(rate, {steps // 2: 0.1}),
+    "inverse": lambda rate, steps: lambda n: rate / (1 + n),
+    "linear by hand": lambda rate, steps: lambda n: rate * (steps - n) / steps,
     "by hand": lambda rate, steps: (
         lambda n: jnp.where(
             n < steps / 7, rate * n / (steps / 7), rate * 0.5 ** (n // (steps // 3))
@@ -36,7 +41,7 @@ SCHEDULES = {
 
 
 def fingerprint(rate=0.003, steps=100, rows=8, schedule="cosine", block=jnp.tanh, metric=jnp.sum):
-    optimizer = optax.adamw(SCHEDULES[schedule](rate, steps))
+    optimizer = optax.adamw(SCHEDULES.get(schedule, schedule)(rate, steps))
 
     def step(weights, moments, x):
         gradient = research.grad(lambda w: (block(x @ w) ** 2).sum() * (1 / len(x)))(weights)
@@ -58,7 +63,7 @@ def test_a_schedule_may_stretch_with_the_run_but_keeps_its_peak(schedule):
     longer = SAME._replace(has_other_length=True)
     stretched = fingerprint(steps=250, schedule=schedule)
     assert not stretched.change_from(old, longer)
-    assert "numbers" in stretched.change_from(old, SAME)
+    assert "numbers" in stretched.change_from(old, SAME) or schedule == "inverse"
     assert "numbers" in fingerprint(0.007, 250, schedule=schedule).change_from(old, longer)
 
 
@@ -386,3 +391,137 @@ def test_a_step_that_has_trained_does_not_vouch_for_the_one_that_replaces_it(tmp
     start(jnp.sin)
     with pytest.raises(UserError, match="cos in place of sin"):
         start(jnp.cos)
+
+
+def test_a_new_metric_may_follow_from_the_weights_and_stand_anywhere(tmp_path):
+    def start(steps, names, rate=0.1):
+        @research.jit(mesh={})
+        def step(weights):
+            new = weights - rate * jnp.sin(weights)
+            return {"new": new} | {name: abs(new - weights) for name in names}
+
+        with open_run(tmp_path, steps) as run:
+            weights = run.restore_or(lambda: jnp.ones(4))
+            for _ in run:
+                weights = step(weights)["new"]
+                run.record(weights)
+
+    start(1, [])
+    with pytest.raises(UserError, match="0.2 in place of 0.1"):
+        start(2, ["change", "update"], rate=0.2)
+    start(2, ["change", "update"])
+
+
+def test_a_small_array_keeps_the_order_of_its_numbers():
+    def weighted(factors, rows=8):
+        return fingerprint(block=lambda y: y * jnp.array(factors), rows=rows)
+
+    old = weighted([1.0, 9.0, 9.0, 1.0])
+    assert not weighted([1.0, 9.0, 9.0, 1.0], rows=3).change_from(old, SAME)
+    for factors in [9.0, 1.0, 1.0, 9.0], [1.0, 9.0, 1.0, 1.0]:
+        assert "in place of [1, 9, 9, 1]" in weighted(factors).change_from(old, SAME)
+
+
+def test_a_rate_may_contain_the_length_of_the_run():
+    def inverse(rate, steps):
+        return lambda n: rate * steps / (steps + n)
+
+    longer = SAME._replace(has_other_length=True)
+    old = fingerprint(schedule=inverse)
+    assert not fingerprint(steps=250, schedule=inverse).change_from(old, longer)
+
+
+@pytest.mark.parametrize("form", [jnp.float32, lambda rate: {"rate": rate}], ids=["array", "dict"])
+def test_a_rate_among_the_arguments_may_have_any_form(form, tmp_path):
+    def start(steps, rate):
+        @research.jit(mesh={})
+        def step(weights, scale, rate, length, time):
+            [rate] = jax.tree.leaves(rate)
+            return weights - rate * scale * jnp.sin(weights), time / length
+
+        with open_run(tmp_path, steps) as run:
+            weights, scale = run.restore_or(lambda: (jnp.ones(4), jnp.float32(1)))
+            for number in run:
+                weights, _ = step(weights, scale, form(rate), jnp.float32(steps), float(number))
+                if number == 1:  # a part of the state may change at any time
+                    scale = 2 * scale
+                run.record((weights, scale))
+
+    start(2, 0.125)
+    with pytest.raises(UserError, match=r"\[0.25\] in place of \[0.125\]"):
+        start(4, 0.25)
+    start(4, 0.125)
+
+
+def descend_on_batch(weights, x):
+    return weights - 0.1 * research.grad(lambda w: ((x @ w - 1) ** 2).mean())(weights)
+
+
+def test_a_step_keeps_its_algorithm(tmp_path):
+    def start(steps, algorithm, function=descend_on_batch):
+        step = research.jit(function, algorithm=algorithm, mesh={})
+        with open_run(tmp_path, steps) as run:
+            state = run.restore_or(lambda: step.init(lambda: jnp.zeros(4), X[:4]))
+            for _ in run:
+                state = step(state, {0: X[:4]})
+                run.record(state)
+
+    start(1, FedAvg(clients_per_round=1))
+    start(1, FedAvg(clients_per_round=1, schedule="vmap"))
+    for steps in (1, 2):
+        with pytest.raises(UserError, match="algorithm='FedProx' .was 'FedAvg'"):
+            start(steps, FedProx(clients_per_round=1))
+
+    def edited(weights, x):
+        return 0.5 * descend_on_batch(weights, x)
+
+    edited.__name__ = "descend_on_batch"
+    with pytest.raises(UserError, match="has gained the operations mul"):
+        start(1, FedAvg(clients_per_round=1), edited)
+
+
+def test_a_finished_private_run_has_the_budget_that_its_script_states(tmp_path):
+    def start(epsilon):
+        algorithm = DPSGD(epsilon=epsilon, delta=1e-3, noise_multiplier=2.0)
+        step = research.jit(descend_on_batch, algorithm=algorithm, mesh={"data": 1})
+        with open_run(tmp_path, 3, checkpoint_every=1) as run:
+            state = run.restore_or(lambda: step.init(lambda: jnp.zeros(4), X[:4]))
+            for _, batch in zip(run, step.batches(state, X, steps=3), strict=False):
+                state = step(state, batch)
+                run.record(state)
+        return step.metrics(state)["epsilon"]
+
+    with pytest.raises(BudgetReached):
+        start(1.0)
+    assert start(8.0) > 1
+    start(8.0)
+    with pytest.raises(UserError, match=r"epsilon=1.0 \(was 8.0\)"):
+        start(1.0)
+
+
+def test_the_settings_of_an_algorithm_may_follow_the_length_and_the_devices():
+    def changed(old, new, **circumstances):
+        saved, given = (json.loads(json.dumps(settings_of(each))) for each in (old, new))
+        changes = changes_of_algorithm(saved, given, SAME._replace(**circumstances), False)
+        return [change.partition("=")[0].removeprefix("algorithm.") for change in changes]
+
+    late = DiLoCo(first_local_step=10)
+    assert changed(DiLoCo(), late) == ["first_local_step"]
+    assert not changed(DiLoCo(), late, has_other_length=True)
+    assert changed(DiLoCo(), DiLoCo(exchange=Median())) == ["exchange"]
+    assert changed(FedAvg(), FedAvg(aggregate=(Median(),))) == ["aggregate"]
+    larger = FedAvg(clients_per_round=4, local_epochs=2)
+    assert changed(FedAvg(), larger, has_other_length=True) == ["clients_per_round", "local_epochs"]
+    assert changed(FedAvg(), larger, has_other_devices=True) == ["local_epochs"]
+    assert not changed(DPSGD(epsilon=1.0, noise_multiplier=2.0), DPSGD(epsilon=2.0, microbatch=4))
+    assert changed(DPSGD(epsilon=2.0), DPSGD(epsilon=1.0, clip_norm=2.0)) == [
+        "clip_norm",
+        "epsilon",
+    ]
+
+    def with_server(rate, steps):
+        schedule = optax.warmup_cosine_decay_schedule(0.0, rate, 0.1 * steps, steps)
+        return FedAvg(server_optimizer=optax.adam(schedule))
+
+    assert not changed(with_server(0.1, 10), with_server(0.1, 20), has_other_length=True)
+    assert changed(with_server(0.1, 10), with_server(0.2, 20), has_other_length=True)

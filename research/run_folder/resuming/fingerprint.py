@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from itertools import combinations
+from itertools import combinations, product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -85,14 +85,21 @@ class Fingerprint(NamedTuple):
     """For each number, a checksum of the places in that structure where it stands."""
     extents: Sequence[int] = ()
     """The numbers of elements along any adjacent axes of any array (empty: unknown)."""
+    tables: Sequence[list[str]] = ()
+    """The numbers of each small constant that has several, such as class weights, in order."""
+    results: Sequence[int] = ()
+    """The `ancestry` of each result that counts as a weight."""
 
     @classmethod
-    def readings(cls, program: Jaxpr, state: Iterable[Tree]) -> list["Fingerprint"]:
+    def readings(
+        cls, program: Jaxpr, state: Iterable[Tree], old_results: Collection[int] = ()
+    ) -> list["Fingerprint"]:
         """Returns the fingerprint of those results that have the shapes of the `state`'s floats.
 
         If the state has fewer arrays of a shape, some of these results are metrics. The first
         reading leaves out those that cannot be weights. The others make other choices, and only
         serve a comparison: the step still trains as before if any of them is like the stored one.
+        One of them takes the results that are computed like the stored `old_results`.
         """
         shapes = Counter(jnp.shape(leaf) for leaf in state if _is_float(leaf))
         if shapes.keys() != {()}:  # a scalar beside weights is more likely a metric
@@ -105,18 +112,20 @@ class Fingerprint(NamedTuple):
         pairs = [*zip(map(_shape, program.outvars), results, strict=True)]
         likely: list[_Value] = []
         everything: list[_Value] = []
-        first: list[_Value] = []
+        as_before: list[_Value] = []
         for shape, count in shapes.items():
             alike = [value for own_shape, value in pairs if own_shape == shape]
             updates = [value for value in alike if value.is_update]
             likely += updates if len(updates) >= count else alike
             everything += alike
-            first += alike[:count]
-        choices = dict.fromkeys(map(frozenset, (likely, everything, first)))
-        return [cls._of(program, _needed_for(choice)) for choice in choices]
+            known = [value for value in alike if value.ancestry in old_results]
+            as_before += known if len(known) >= count else alike
+        choices = dict.fromkeys(map(frozenset, (likely, everything, as_before)))
+        return [cls._of(program, choice) for choice in choices]
 
     @classmethod
-    def _of(cls, program: Jaxpr, values: set["_Value"]) -> "Fingerprint":
+    def _of(cls, program: Jaxpr, results: Collection["_Value"]) -> "Fingerprint":
+        values = _needed_for(results)
         numbers: Counter[str] = Counter()
         durations: Counter[str] = Counter()
         places: Counter[str] = Counter()
@@ -129,12 +138,17 @@ class Fingerprint(NamedTuple):
                 side = 0 if value.name in COMMUTATIVE else position
                 for number in operand.numbers or ():
                     places[number] += _checksum(value.name, value.ancestry, side)
+        durations -= Counter(rate for value in values for rate in _rates_in(value))
         del places["0"]  # a sum begins with it, whichever term comes first
         computed = [x for x in values if x.numbers is None and x.name not in {"add", *LAYOUT}]
         wiring = sorted(value.wiring for value in values if value.numbers is None)
         arrays: dict[str, list[list[float]]] = {}
+        tables = []
         for array in (each.array for each in values if each.array is not None):
-            arrays.setdefault(str(list(array.shape)), []).append(_sketch(array))
+            if array.size > MAX_NUMBERS:
+                arrays.setdefault(str(list(array.shape)), []).append(_sketch(array))
+            elif len({*_numbers_in(array)}) > 1:
+                tables.append(_numbers_in(array))
         lines, packages = _origins(value.equation for value in values if value.equation)
         return cls(
             operations=Counter(each.name for each in values if each.name not in {"", *LAYOUT}),
@@ -148,6 +162,8 @@ class Fingerprint(NamedTuple):
             structure=sum(value.ancestry for value in computed),
             places=places,
             extents=sorted(_extents(value.equation for value in values if value.equation)),
+            tables=sorted(tables),
+            results=sorted({value.ancestry for value in results}),
         )
 
     def change_from(self, old: "Fingerprint", now: Circumstances) -> str:
@@ -174,6 +190,8 @@ class Fingerprint(NamedTuple):
             return _exchange("the numbers", new_numbers, old_numbers)
         if moved := self._moved_numbers(old, is_resized, now.has_other_length):
             return f"has the numbers {listed(moved, 4)} in other places"
+        if reordered := self._reordered_table(old):
+            return reordered
         if self.wiring != old.wiring and not (is_resized or is_upgraded):
             return f"has other shapes, dtypes or connections ({self.wiring}, was {old.wiring})"
         return ""
@@ -193,6 +211,15 @@ class Fingerprint(NamedTuple):
             if self.places[text] != old.places[text]:
                 moved.append(text)
         return moved
+
+    def _reordered_table(self, old: "Fingerprint") -> str:
+        """Returns a phrase for a small constant whose numbers have changed places, or ""."""
+        gained = [table for table in self.tables if table not in old.tables]
+        lost = [table for table in old.tables if table not in self.tables]
+        for new, before in product(gained, lost):
+            if len(new) == len(before) and {*new} == {*before}:
+                return f"has the array [{', '.join(new)}] in place of [{', '.join(before)}]"
+        return ""
 
     def _is_size(self, number: float) -> bool:
         """Returns whether a mean or a variance of some array divides or multiplies by `number`."""
@@ -261,7 +288,7 @@ class _Value:
     wiring: str = ""
     equation: JaxprEqn | None = None
     array: np.ndarray | None = None
-    """The values of a large constant."""
+    """The values of a constant."""
     ancestry: int = 0
     """A checksum of the operations that lead to it."""
     is_update: bool = False
@@ -344,10 +371,35 @@ def _constant(array: Tree) -> _Value:
     values = np.asarray(array) if is_readable else np.zeros(0)
     if values.dtype == np.uint32 and values.ndim:  # a raw key, which may be seeded by the clock
         values = np.zeros(0)
-    if values.size > MAX_NUMBERS:
-        return _Value(numbers=frozenset(), array=values)
-    finite = filter(math.isfinite, values.real.astype(float).flat)
-    return _Value(numbers=frozenset(f"{number:.6g}" for number in finite))
+    numbers = _numbers_in(values) if values.size <= MAX_NUMBERS else ()
+    return _Value(numbers=frozenset(numbers), array=values)
+
+
+def _numbers_in(array: np.ndarray) -> list[str]:
+    finite = filter(math.isfinite, array.real.astype(float).flat)
+    return [f"{number:.6g}" for number in finite]
+
+
+def _rates_in(value: _Value) -> list[str]:
+    """Returns the numbers that meet a counter, but that a division shows to be no durations.
+
+    rate / (1 + t)                  a rate, since the divisor has no duration
+    rate * (steps - t) / steps      a rate, since the divisor already makes a share of the counter
+    share / (steps + t)             unknown, since `share` may be `rate * steps`
+    """
+    if value.name != "div":
+        return []
+    dividend, divisor = value.operands
+    factors: Sequence[_Value] = ()
+    if divisor.is_counter and not _has_duration(divisor):
+        factors = [dividend]
+    elif dividend.is_counter and dividend.name == "mul" and _has_duration(divisor):
+        factors = dividend.operands if divisor.numbers else ()
+    return [text for factor in factors for text in factor.numbers or () if abs(float(text)) <= 1]
+
+
+def _has_duration(value: _Value) -> bool:
+    return any(float(text) > 1 for each in _needed_for([value]) for text in each.numbers or ())
 
 
 def _sketch(array: np.ndarray) -> list[float]:

@@ -9,7 +9,7 @@ It looks just before the state is restored, when no variable can depend on the c
     w = run.restore_or(create)                          the first values of some weights
     for epoch in run:
         for batch in run.batches(np.split(data, 4)):    the literal 4, and the name `data`
-            w = step(w, batch, args.rate)               a float: its value
+            w = step(w, batch, args.rate)               a number: its value
     plot(w)                                             nothing: it is after the loop
 """
 
@@ -37,6 +37,7 @@ from research.parallel.library.losses.objects import (
     attributes_of,
     package_of,
 )
+from research.run_folder.own_config import OF_A_PLACE, OF_THE_JOB, words_in
 from research.run_folder.own_values import is_tensor
 from research.run_folder.resuming.same_examples import MAX_BYTES, on_host, sample_of
 
@@ -55,6 +56,9 @@ MAX_WEIGHTS = 8
 MIN_EXAMPLES = 8
 """An array with fewer rows, such as a key, is no data set."""
 
+OF_A_START = {*OF_THE_JOB, *OF_A_PLACE, "pid", "id", "rank", "resumed", "restored", "attempt"}
+"""Words in the names of integers and flags that differ between two starts of one training."""
+
 
 class LoopInputs(NamedTuple):
     """The inputs of a loop at one start. The defaults are those of a script that cannot be read."""
@@ -64,7 +68,7 @@ class LoopInputs(NamedTuple):
     literals: Sequence[str] = ()
     """The numbers that are written in the loop."""
     numbers: Mapping[str, float] = {}
-    """The rates and seeds that it reads, by names such as `args.rate`."""
+    """The numbers and flags that it reads, by names such as `args.rate`."""
     arrays: Mapping[str, Sequence[int]] = {}
     """The `_checksums` of the arrays that it reads."""
     of_batches: Sequence[str] = ()
@@ -90,28 +94,33 @@ class LoopInputs(NamedTuple):
         variables = frame.f_globals | dict(frame.f_locals)
         seen = {*map(id, created.values())}
         values: dict[str, Tree] = {}
-        for name in sorted(names & variables.keys()):
-            values.update(islice(_values_in(variables[name], name, words, seen), MAX_PARTS))
-
         loaders = [argument for call in _calls(loop, "batches") for argument in call.args]
+        of_batches = _names(_reachable(loaders, script, loop))
+        for name in sorted(names & variables.keys()):
+            read = words | {"batch_size"} if name in of_batches else words  # a loader reads its own
+            values.update(islice(_values_in(variables[name], name, read, seen), MAX_PARTS))
+
         constants = [node.value for node in _nodes(loop) if isinstance(node, ast.Constant)]
         return inputs._replace(
             code=digest_of_example(ast.dump(_Without(later).visit(script))).hex()[:16],
             literals=sorted({repr(x) for x in constants if type(x) in (int, float)}),
             numbers={name: x for name, x in values.items() if isinstance(x, int | float)},
             arrays=_checksums({n: x for n, x in values.items() if not isinstance(x, int | float)}),
-            of_batches=sorted(_names(_reachable(loaders, script, loop))),
+            of_batches=sorted(of_batches),
         )
 
     def without_examples(self) -> "LoopInputs":
         """Returns what a private run may store: of its data, only the number of rows."""
-        settings = {name: x for name, x in self.numbers.items() if _is_round(x)}
+        written = {name: x for name, x in self.numbers.items() if _is_round(x)}
+        settings = {name: x for name, x in written.items() if not _is_count(name, x)}
         rows = {name: checksums[:1] for name, checksums in self.arrays.items()}
         return self._replace(numbers=settings, arrays=rows)
 
-    def changed_number(self, old: "LoopInputs") -> str:
-        """Returns how a rate, a seed or a literal differs from the `old` one, or ""."""
+    def changed_number(self, old: "LoopInputs", has_other_devices: bool) -> str:
+        """Returns how a number, a flag or a literal differs from the `old` one, or ""."""
         for name in sorted(self.numbers.keys() & old.numbers.keys()):
+            if has_other_devices and _is_count(name, self.numbers[name]):
+                continue
             if self.numbers[name] != old.numbers[name]:
                 return f"`{name}` is {self.numbers[name]} in place of {old.numbers[name]}"
         lost = {*old.literals} - {*self.literals}
@@ -236,7 +245,7 @@ def _reachable(trees: Sequence[ast.AST], script: ast.Module, loop: list[ast.stmt
 def _values_in(
     value: Tree, name: str, words: set[Tree], seen: set[int]
 ) -> Iterator[tuple[str, Tree]]:
-    """Yields the arrays in a variable, and those rates and seeds whose names are among `words`."""
+    """Yields the arrays in a variable, and the numbers and flags whose names are in `words`."""
     kind = type(value)
     field = name.rpartition(".")[2]
     if kind is np.random.Generator:
@@ -247,8 +256,10 @@ def _values_in(
         is_time = abs(value) > 1 and not _is_round(value)
         if field in words and math.isfinite(value) and not is_time:
             yield name, float(value)
-    elif kind is int:  # most others describe the job
-        if field in words and "seed" in field.lower():
+    elif kind in (int, bool):
+        is_time = abs(value) > 1e9
+        is_setting = not is_time and OF_A_START.isdisjoint(words_in(field))
+        if field in words and (is_setting or not _is_count(name, value)):
             yield name, value
     elif id(value) not in seen:
         seen.add(id(value))
@@ -259,6 +270,12 @@ def _values_in(
         elif name.count(".") < DEPTH:
             for key, part in islice(_parts_of(value), MAX_PARTS):
                 yield from _values_in(part, f"{name}.{key}", words, seen)
+
+
+def _is_count(name: str, number: float) -> bool:
+    """Returns whether a variable is a flag or an integer that is no seed. It may follow the
+    devices, or count something in the data."""
+    return isinstance(number, int) and "seed" not in name.rpartition(".")[2].lower()
 
 
 def _is_round(number: float) -> bool:

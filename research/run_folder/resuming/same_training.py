@@ -1,4 +1,4 @@
-"""Refuses a resume with another script, model, loss or rate.
+"""Refuses a resume with another script, model, loss, rate or algorithm.
 
 A checkpoint has digests of the user's files, and a fingerprint of each step of `research.jit`. A
 resume compares the first call of each step. A finished run has no call, so it traces the steps of
@@ -8,9 +8,10 @@ since it gets no batch.
 
 import ast
 import gc
+import math
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from inspect import getattr_static
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import NamedTuple
 from weakref import WeakSet
 
 import jax
+import jax.numpy as jnp
 
 from research.base import Tree
 from research.base.formats import Json
@@ -30,6 +32,8 @@ from research.hosts.system.jax_internals import is_tracing
 from research.run_folder.own_tree import Recorded
 from research.run_folder.resuming.fingerprint import Circumstances, Fingerprint
 from research.run_folder.resuming.loop_inputs import LoopInputs, first_weights
+from research.run_folder.resuming.same_algorithm import changes_of_algorithm, settings_of
+from research.run_folder.resuming.same_examples import on_host
 
 MAX_PROGRAMS = 16
 """Number of fingerprints that a run keeps. Each shape of the batch and each phase has one."""
@@ -38,7 +42,7 @@ STATE_DEPTH = 3
 """Depth down to which an argument is looked for in the state, as in `state.teacher.params`."""
 
 _used_steps: WeakSet[TracedStep] = WeakSet()
-"""The steps that a run has called. JAX's caches keep them alive after the script drops them."""
+"""The steps that a run has called or approved. JAX's caches keep them alive after their script."""
 
 
 def refuse_other_training(cause: str) -> None:
@@ -68,6 +72,8 @@ class _Program(NamedTuple):
     fingerprint: Fingerprint
     call: Json | None
     """The `_outline` of its arguments, if they have one."""
+    algorithm: Mapping[str, object] = {}
+    """The `settings_of` its algorithm. A checkpoint of release 0.13 has none."""
 
 
 class _Call(NamedTuple):
@@ -105,8 +111,8 @@ class SameTraining:
         self._is_edited = bool(_changed(before["files"], self._start["files"]))
         self._has_other_arguments = saved.get("arguments") != self._start["arguments"]
         self._old = [
-            _Program(name, static, Fingerprint(*fingerprint), call)
-            for name, static, fingerprint, call in saved.get("programs", ())
+            _Program(name, static, Fingerprint(*fingerprint), *others)
+            for name, static, fingerprint, *others in saved.get("programs", ())
         ]
         # Later starts compare with the circumstances of this one.
         self._programs = [] if any(self.circumstances) else [*self._old]
@@ -116,6 +122,9 @@ class SameTraining:
         self._floats: dict[str, list[float] | None] = dict(saved.get("floats", {}))
         """The floats among each step's arguments, such as a rate (None: they have changed)."""
         self._first_floats: dict[str, list[float]] = {}
+        self._places_of_floats: dict[str, list[int | str]] = {}
+        """For each step, the arguments that hold floats in another form, such as a dict."""
+        self._is_finished = False
 
     def to_json(self) -> Json:
         """Returns what a checkpoint has."""
@@ -153,19 +162,28 @@ class SameTraining:
         self, step: TracedStep, plan: object, call: tuple[tuple[Tree, ...], Json], state: Tree
     ) -> None:
         """Takes a call of a step. It traces only the first one with each `plan`."""
+        if step._name not in self._places_of_floats:
+            self._places_of_floats[step._name] = _places_of_floats(*call, state)
         self.follow_floats(step, *call)
         if id(plan) not in self._plans and not is_tracing():
             self._plans[id(plan)] = plan
             _used_steps.add(step)
-            if programs := _programs_of(step, call, state):
+            if programs := _programs_of(step, call, state, self._old):
                 self._unchecked.append(_Call(step, state, programs))
 
     def follow_floats(self, step: TracedStep, arguments: tuple[Tree, ...], named: Json) -> None:
         """Takes the floats among the arguments of a call."""
-        floats = [x for x in (*arguments, *named.values()) if isinstance(x, float)]
-        self._first_floats.setdefault(step._name, floats)
-        if self._floats.setdefault(step._name, floats) != floats:
-            self._floats[step._name] = None
+        given = _by_place(arguments, named)
+        groups = {step._name: [x for x in given.values() if isinstance(x, float)]}
+        for place in self._places_of_floats.get(step._name, ()):
+            key = f"{step._name}/{place}"
+            # A schedule's value is not read again, since that would wait for its device.
+            if self._floats.get(key, ()) is not None:
+                groups[key] = _floats_in(given.get(place))
+        for key, floats in groups.items():
+            self._first_floats.setdefault(key, floats)
+            if self._floats.setdefault(key, floats) != floats:
+                self._floats[key] = None
 
     def check_script(self) -> None:
         """Raises UserError for another script. One that is only renamed or only edited passes."""
@@ -184,18 +202,32 @@ class SameTraining:
             # Without an edit, a step with a new name begins a new phase of the training.
             if namesakes or not (is_first_step and self._is_edited):
                 rivals = namesakes
-            if program.name not in self._checked_names and self._refuse_call(call, rivals):
+            is_unchecked = program.name not in self._checked_names
+            is_accepted = is_unchecked and self._refuse_call(call, rivals)
+            # After a larger budget, the earlier one must not vouch for the trained weights.
+            if is_accepted or all(old.algorithm != program.algorithm for old in rivals):
                 self._programs = [each for each in self._programs if each not in rivals]
             self._checked_names.add(program.name)
             self._programs = [each for each in self._programs if each != program] + [program]
 
     def check_floats(self) -> None:
         """Raises UserError if the first step has other floats than all steps before it."""
-        for name in {old.name for old in self._old} & self._first_floats.keys():
-            floats, old = self._first_floats[name], self._saved["floats"].get(name)
-            if old and len(old) == len(floats) and old != floats:
-                refuse_other_training(f"`{name}` gets the arguments {floats} in place of {old}")
-                self._floats[name] = floats
+        for key, floats in self._first_floats.items():
+            name = key.partition("/")[0]
+            old = self._saved.get("floats", {}).get(key)
+            trains = any(program.name == name for program in self._old)
+            if trains and old and len(old) == len(floats) and old != floats:
+                if not all(map(self._is_same_float, old, floats)):
+                    refuse_other_training(f"`{name}` gets the arguments {floats} in place of {old}")
+                self._floats[key] = floats
+
+    def _is_same_float(self, old: float, new: float) -> bool:
+        """Returns whether an argument is as before, or is a size that follows the circumstances."""
+        stretch = self._start["length"] / (self._saved["length"] or 1)
+        is_stretched = stretch != 1 and math.isclose(new, old * stretch, rel_tol=0.05)
+        if min(old, new) > 1 and (is_stretched or self.circumstances.has_other_devices):
+            return True
+        return math.isclose(old, new, rel_tol=1e-4)  # other devices may round it differently
 
     def check_continued(self, restored: Recorded) -> None:
         """Raises UserError if a run with steps left gets another data set or seed."""
@@ -208,8 +240,10 @@ class SameTraining:
 
     def check_finished(self, restored: Recorded, has_config: bool) -> None:
         """Raises UserError if the script of a finished run would train something else."""
+        self._is_finished = True
         self._check_uncalled(restored.state)
-        if change := self._inputs.changed_number(self._old_inputs):
+        has_other_devices = self.circumstances.has_other_devices
+        if change := self._inputs.changed_number(self._old_inputs, has_other_devices):
             refuse_other_training(change)
         self._check_weights(restored)
         if self._rounds_alike and (name := self._inputs.changed_array(self._old_inputs)):
@@ -247,7 +281,11 @@ class SameTraining:
             # A step that has trained in this process may have been replaced by a new one.
             new = [program for x in traced if x not in _used_steps for program in traced[x]]
             programs = new or [program for each in traced.values() for program in each]
-            self._refuse_unlike(programs, [old for old in self._old if old.name == name])
+            rivals = [old for old in self._old if old.name == name]
+            self._refuse_unlike(programs, rivals)
+            for step, own_programs in traced.items():
+                if own_programs and not self._change(own_programs, rivals):
+                    _used_steps.add(step)
 
     def _refuse_call(self, call: _Call, rivals: list[_Program]) -> bool:
         """Is `_refuse_unlike` for a call whose batch may have other sizes than the rivals'."""
@@ -264,13 +302,15 @@ class SameTraining:
 
     def _change(self, programs: list[_Program], rivals: list[_Program]) -> str:
         """Returns the smallest change, or "" if any program is like any rival."""
-        changes = [
-            new.fingerprint.change_from(old.fingerprint, self.circumstances)
-            for new in programs
-            for old in rivals
-        ]
+        changes = [self._change_from(old, new) for new in programs for old in rivals]
         # The operations may only be those of a metric.
         return min(sorted(changes), key=lambda text: ("operations" in text, len(text)), default="")
+
+    def _change_from(self, old: _Program, new: _Program) -> str:
+        now = self.circumstances
+        if changes := changes_of_algorithm(old.algorithm, new.algorithm, now, self._is_finished):
+            return f"has {', '.join(changes)}"
+        return new.fingerprint.change_from(old.fingerprint, now)
 
     def _refuse_unlike(self, programs: list[_Program], rivals: list[_Program]) -> bool:
         """Raises UserError if no program is like any rival. Returns whether that is accepted."""
@@ -280,7 +320,7 @@ class SameTraining:
 
 
 def _programs_of(
-    step: TracedStep, call: tuple[tuple[Tree, ...], Json], state: Tree
+    step: TracedStep, call: tuple[tuple[Tree, ...], Json], state: Tree, old: Collection[_Program]
 ) -> list[_Program]:
     """Returns the readings of a call's program. It has none if it leaves the weights alone, as an
     evaluation does."""
@@ -288,18 +328,52 @@ def _programs_of(
         written = step._as_written(*call)
     except Exception:  # the user's code may need the real mesh, or other shapes than stored ones
         return []
-    readings = Fingerprint.readings(written.program, jax.tree.leaves(state))
+    old_results = {result for program in old for result in program.fingerprint.results}
+    readings = Fingerprint.readings(written.program, jax.tree.leaves(state), old_results)
+    algorithm = settings_of(written.algorithm)
     outline = None
-    with suppress(TypeError):
-        outline = _outline(call, [*map(_form, _parts(state))])
-    return [_Program(step._name, written.static, x, outline) for x in readings if x.operations]
+    if algorithm:  # the clients of a round and a private sample have no outline, and need none
+        outline = _outline(((), {}), forms=[])
+    else:
+        with suppress(TypeError):
+            outline = _outline(call, [*map(_form, _parts(state))])
+    trained = [reading for reading in readings if reading.operations]
+    return [_Program(step._name, written.static, x, outline, algorithm) for x in trained]
 
 
 def _traced_like(old: _Program, step: TracedStep, state: Tree) -> list[_Program]:
     """Returns the programs of a `step` for arguments like those of an `old` call."""
     with suppress(LookupError, TypeError):  # a key of the user's own kind, or no outline
-        return _programs_of(step, _rebuilt(old.call, state), state)
+        return _programs_of(step, _rebuilt(old.call, state), state, [old])
     return []
+
+
+def _by_place(arguments: tuple[Tree, ...], named: Json) -> dict[int | str, Tree]:
+    return dict[int | str, Tree](enumerate(arguments)) | named
+
+
+def _places_of_floats(arguments: tuple[Tree, ...], named: Json, state: Tree) -> list[int | str]:
+    """Returns the arguments such as `{"rate": 0.1}` and `jnp.float32(0.1)`. They have only scalars,
+    and no part of the `state`. Later calls read only these, since a whole model would take long."""
+    of_state = {*map(id, jax.tree.leaves(state))}
+    places = []
+    for place, argument in _by_place(arguments, named).items():
+        leaves = jax.tree.leaves(argument)
+        has_only_scalars = all(getattr(leaf, "shape", ()) == () for leaf in leaves)
+        is_setting = has_only_scalars and of_state.isdisjoint(map(id, leaves))
+        if is_setting and not isinstance(argument, float) and _floats_in(argument):
+            places.append(place)
+    return places
+
+
+def _floats_in(argument: Tree) -> list[float]:
+    floats = []
+    for leaf in jax.tree.leaves(argument):
+        is_scalar = isinstance(leaf, float) or getattr(leaf, "shape", None) == ()
+        if is_scalar and jnp.issubdtype(getattr(leaf, "dtype", float), jnp.floating):
+            with suppress(TypeError), jax.transfer_guard("allow"):  # it is donated or traced
+                floats.append(float(f"{float(on_host(leaf)[0]):.6g}"))
+    return floats
 
 
 def _outline(value: Tree, forms: list[object]) -> Json:
