@@ -251,7 +251,7 @@ class Dataset:
     raw_digest: str = field(default="", kw_only=True)
     """Digests of the files alone, without any setting: of all together, and of each one."""
     is_decontaminated: bool = field(default=False, kw_only=True)
-    """Whether held-out passages or conversations were left out, because they occur in training."""
+    """Whether held-out passages or examples were left out, because they occur in training."""
     is_transformed: bool = field(default=False, kw_only=True)
     """Whether held-out examples get a user's transform, which the schema cannot describe."""
 

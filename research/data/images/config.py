@@ -146,7 +146,16 @@ class ImageFolderConfig:
         inputs: Any = stated.inputs or ImageInputs(self.size or SIZE, self.color)
         changes = Augmentation(self.augmentation, self.smallest_crop, value_of(self.transform))
         is_augmented = changes.kind != "none" or changes.transform is not None
-        sources, inputs = read_images(splits, inputs, changes if is_augmented else None)
+        # A private run must not store the number of its copies.
+        num_drawn = 0
+        if stated.split == "shuffle":
+            num_drawn = len(splits) - len(images.splits)
+        sources, inputs = read_images(splits, inputs, changes if is_augmented else None, num_drawn)
+        if num_copies := sum(map(len, splits)) - sum(map(len, sources)):
+            reason = "have the pixels of a training image"
+            notes.append(f"{num_copies:,} held-out images are left out, because they {reason}")
+            images.account["records"].used -= num_copies
+            images.account["records"].leave_out(reason, num_copies)
         if changes.transform and _is_preprocessing(Preparation(changes.transform), inputs.shape):
             cause = "`transform` changes all images alike, and held-out images do not get it"
             notes.append(Undecided(f"{cause}: use ArraysConfig with `evaluation_transform`"))
@@ -187,6 +196,7 @@ class ImageFolderConfig:
             schema=schema,
             notes=tuple(notes),
             account=images.account,
+            is_decontaminated=num_copies > 0,
             units=units,
         )
 
@@ -379,6 +389,7 @@ def join_clients(name: str, clients: Mapping[str, Dataset]) -> Dataset:
         train=train,
         validation=validation,
         test=test,
+        is_decontaminated=any(data.is_decontaminated for data in clients.values()),
         test_is_validation=all(data.test_is_validation for data in clients.values()),
         digest=hashlib.sha256(repr(digests).encode()).hexdigest(),
         earlier_digest=hashlib.sha256(repr(earlier).encode()).hexdigest(),

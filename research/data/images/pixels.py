@@ -22,6 +22,7 @@ import numpy as np
 
 from research.base.framing import resize_and_crop
 from research.base.plain_text import listed
+from research.data.copies import originals_of
 from research.data.dataset import LabeledArrays, Scaled, Scaling
 from research.data.images.folders import LabeledFiles
 from research.data.own_dataset import statistics
@@ -256,9 +257,14 @@ def read_images(
     splits: list[LabeledFiles],
     inputs: ImageInputs,
     augmentation: Augmentation | None = None,
+    num_drawn: int = 0,
 ) -> tuple[list[Source], ImageInputs]:
     """Returns the images of each split, in memory if there is enough space, and `inputs` with the
-    scale of the training images, if it was open. Augmented images stay in their files."""
+    scale of the training images, if it was open. Augmented images stay in their files.
+
+    In memory, the first `num_drawn` held-out splits lose their copies of training images. Such
+    files differ in their bytes, as if another program has saved a photo again.
+    """
     files = [[file for file, _ in split] for split in splits]
     if sum(map(len, splits)) * np.prod(inputs.shape) > MAX_BYTES_IN_MEMORY:
         if inputs.is_open:
@@ -267,16 +273,34 @@ def read_images(
         sources: list[Source] = [ImageFiles(split, inputs) for split in splits[1:]]
         return [ImageFiles(splits[0], inputs, augmentation), *sources], inputs
     together = pixels_of([file for split in files for file in split], inputs)
-    arrays = np.split(together, np.cumsum([len(split) for split in files[:-1]]))
+    labels = np.array([label for split in splits for _, label in split])
+    starts = np.cumsum([len(split) for split in files[:-1]])
+    arrays, targets = np.split(together, starts), np.split(labels, starts)
+    if num_drawn:
+        is_new = np.split(~_repeat_training(files, originals_of([together, labels])), starts)
+        for number in range(1, 1 + num_drawn):
+            if is_new[number].any():  # or else a new run is refused for its copies
+                arrays[number] = arrays[number][is_new[number]]
+                targets[number] = targets[number][is_new[number]]
     if inputs.is_open:
         inputs = _with_scale_of(arrays[0], inputs)
-    sources = [
-        standardized(pixels, np.array([label for _, label in split]), inputs)
-        for pixels, split in zip(arrays, splits, strict=True)
-    ]
+    sources = [standardized(x, y, inputs) for x, y in zip(arrays, targets, strict=True)]
     if augmentation is not None:
         sources[0] = ImageFiles(splits[0], inputs, augmentation)
     return sources, inputs
+
+
+def _repeat_training(files: list[list[Path]], originals: np.ndarray) -> np.ndarray:
+    """Returns whether each image of all splits is a held-out copy of a training image."""
+    from PIL import Image
+
+    every = [file for split in files for file in split]
+    is_copy = (originals < len(files[0])) & (np.arange(len(every)) >= len(files[0]))
+    for index in np.flatnonzero(is_copy):
+        # Images of other sizes are different ones, which only the resizing has made equal.
+        with Image.open(every[index]) as copy, Image.open(every[originals[index]]) as original:
+            is_copy[index] = sorted(copy.size) == sorted(original.size)
+    return is_copy
 
 
 def _with_scale_of(pixels: np.ndarray, inputs: ImageInputs) -> ImageInputs:
