@@ -25,6 +25,7 @@ from research.errors import UserError
 from research.runs.opening import new_setup
 from research.runs.preparation.prepare import prepare
 from research.tools.cli.options import override
+from tests.laws.test_sensitivity_from_files import tokenizer
 
 RANDOM = np.random.default_rng(0)
 X, Y = RANDOM.normal(size=(60, 4)).astype("f4"), RANDOM.integers(0, 2, 60)
@@ -355,6 +356,39 @@ def test_a_code_for_missing_values_must_be_stated(tmp_path, column, code, kind):
     assert deviation("otherwise (--data.*)") > 10
 
 
+@pytest.mark.parametrize(
+    ("codes", "settings"),
+    [((998, 999), {}), ((-999, 999), {}), ((999,), {"missing_values": ("?", "unknown")})],
+)
+def test_no_other_code_or_missing_value_hides_a_code(tmp_path, codes, settings):
+    table = pd.DataFrame(np.random.default_rng(0).uniform(0, 10, (200, 2)), columns=["x", "y"])
+    table.loc[::20, "x"] = np.resize(codes, 10)
+    table.loc[1, "x"] = np.nan
+    table.to_csv(tmp_path / "t.csv", index=False, na_rep="?")
+    data = CSVConfig(str(tmp_path / "t.csv"), target="y", missing="fill", batch=8, **settings)
+
+    def deviation(pattern):
+        return with_printed_fix(data, pattern).data.schema.inputs.columns[0].deviation
+
+    assert deviation("add (--data.*), and otherwise") < 4  # that of the others is 2.9
+    assert deviation("otherwise (--data.*)") > 10
+
+
+def test_labeled_texts_take_both_fixes_of_a_code(tmp_path):
+    rows = [f"text {n},{999 if n % 20 == 0 else n / 10}" for n in range(60)]
+    (tmp_path / "t.csv").write_text("\n".join(["text,y", *rows]))
+    data = research.LabeledTextConfig(str(tmp_path / "t.csv"), "y", tokenizer=tokenizer(tmp_path))
+    [note] = [note for note in data.load().notes if "999" in note]
+    for pattern, count in (("add (--data.*), and otherwise", 57), ("otherwise (--data.*)", 60)):
+        words = shlex.split(re.search(pattern, note)[1])
+        fixed = override(Experiment(LinearConfig(), data), words, "research train").data.load()
+        assert sum(fixed.sizes().values()) == count and "999" not in "".join(fixed.notes)
+
+
+def test_percentages_up_to_99_are_no_codes(tmp_path):
+    assert not loaded(TABLE.assign(oxygen=94 + np.arange(60) % 6), tmp_path).notes
+
+
 def visits(path, column, names, share=1.0):
     """Writes 5 visits of each of the `names`, whose person explains a `share` of the target."""
     random = np.random.default_rng(0)
@@ -386,6 +420,42 @@ def test_a_repeated_value_that_is_no_leak_is_shuffled(tmp_path, column, share):
     assert column in started(visits(tmp_path, column, np.arange(80), share)).data.columns
 
 
+WORDS = [first + last for first in "abcdefgh" for last in "klmnopqrst"]
+
+
+def with_age(data, column):
+    """Adds a number to the table of `visits` that is the same in all rows of a person."""
+    table = pd.read_csv(data.path)
+    ages = np.random.default_rng(1).integers(20, 90, 80)
+    table.assign(age=ages[pd.factorize(table[column])[0]]).to_csv(data.path, index=False)
+    return data
+
+
+@pytest.mark.parametrize(
+    ("names", "settings"),
+    [
+        (WORDS, {}),
+        (WORDS, {"categories": ("who",)}),
+        (WORDS, {"ignore": ("level", "who")}),
+        (np.arange(80), {}),
+    ],
+)
+def test_persons_are_found_by_their_values(tmp_path, names, settings):
+    data = replace(with_age(visits(tmp_path, "who", names), "who"), **settings)
+    setup = with_printed_fix(data, "use (--data.group who), or accept")
+    assert [size % 5 for size in setup.data.sizes().values()] == [0, 0, 0]
+
+
+def test_categories_that_tell_much_about_the_target_are_shuffled(tmp_path):
+    started(visits(tmp_path, "diagnosis", WORDS))  # no other column belongs to a diagnosis
+    started(with_age(visits(tmp_path, "city", WORDS, share=0.7), "city"))
+    years = np.random.default_rng(0).integers(1950, 2020, 400)  # others follow it smoothly
+    table = pd.DataFrame({"built": years, "tax": years / 7, "a": np.arange(400) % 11 / 3})
+    table.assign(ill=years > 1990).to_csv(tmp_path / "t.csv", index=False)
+    for ignore in ((), ("built",)):
+        started(CSVConfig(str(tmp_path / "t.csv"), target="ill", ignore=ignore, batch=8))
+
+
 def test_a_category_that_the_schema_lacks_is_refused(tmp_path):
     schema = loaded(TABLE, tmp_path).schema.to_text()
     TABLE.replace({"ward": {"S": "South"}}).to_csv(tmp_path / "t.csv", index=False)
@@ -409,6 +479,18 @@ def test_the_copies_of_a_photo_are_in_one_split(tmp_path):
     sources = data.train, data.validation, data.test
     splits = [{*map(bytes, x.rows(np.arange(len(x)))["inputs"])} for x in sources]
     assert [*map(len, splits)] == [80, 10, 10] and len(set.union(*splits)) == 100
+
+
+def test_a_photo_that_was_saved_again_is_not_evaluated(tmp_path):
+    photos(tmp_path, 100, copies=tmp_path)
+    for copy in tmp_path.glob("*/* (1).png"):
+        Image.open(copy).copy().save(copy, compress_level=0, dpi=(300, 300))
+    data = started(research.ImageFolderConfig(str(tmp_path), 4, batch=8)).data
+    train, *held_out = ({*map(bytes, x.inputs)} for x in (data.train, data.validation, data.test))
+    assert not train & set.union(*held_out)
+    assert len(data.train) == 104  # 80 % of all files, as in stored runs
+    left_out = 26 - len(data.validation) - len(data.test)
+    assert f"{left_out} held-out images are left out" in "".join(data.notes)
 
 
 def test_all_copied_photos_of_given_splits_are_counted_and_one_is_named(tmp_path):

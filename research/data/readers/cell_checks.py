@@ -6,7 +6,7 @@ do not mean what the user thinks.
 
 import re
 from collections.abc import Iterator, Sequence
-from shlex import quote
+from shlex import join, quote
 from typing import Any
 
 import numpy as np
@@ -22,7 +22,14 @@ from research.data.readers.columns import (
     describe,
 )
 from research.data.readers.interface import Reading
-from research.data.readers.table import MISSING_VALUES, SEEMS_TO_NUMBER, Column, Fix, parse_number
+from research.data.readers.table import (
+    MISSING_VALUES,
+    SEEMS_TO_NUMBER,
+    Column,
+    Fix,
+    ReadOptions,
+    parse_number,
+)
 from research.data.schema.dates import has_dates
 
 MANY_DOUBTS = 10
@@ -204,7 +211,6 @@ EXAMINED_TEXTS = 1000
 _INDEX = re.compile(
     r"index|level_0|__index_level_0__|Unnamed: 0|(row|record)?[ _]?(id|no|nr)", re.I
 )
-_CODE = re.compile(r"-?99+(\.9+)?")
 _QUANTITY = re.compile(r"([^\w+-]{1,3}|[A-Z]{3} )?[+-]?\d[\d.,]* ?([^\d\s.,][^\d]{0,9})?")
 
 
@@ -255,30 +261,55 @@ def suspicions(name: str, column: Column, lines: np.ndarray, reading: Reading) -
             f"sorted table: leave it out with --data.ignore {quote(name)}"
         )
     elif len(values) >= MIN_ROWS:
-        first = [value for value in values[:MIN_ROWS] if low < value < high]
-        for extreme in (low, high):
-            # A code for missing values may be frequent, and nearer to the others than an outlier.
-            is_code = _CODE.fullmatch(f"{extreme:.6g}")
-            factor = 2 if is_code else OUTLIER
-            if first and factor * np.ptp(first) >= high - low:
-                continue  # a few rows are already far enough apart
-            others = values[values != extreme]
-            if len(others) < (1 if is_code else 0.99 * len(values) - 1):
-                continue
-            if 0 < factor * np.ptp(others) < high - low:
-                line = lines[np.argmax(column.values == extreme)]
-                cause = (
-                    f"column `{name}` has {extreme:.15g} in {reading.place} {line}, far from all "
-                    "others, which then look alike"
-                )
-                if is_code and options.missing_values == MISSING_VALUES:
-                    yield Undecided(
-                        f"{cause}: if it means a missing value, add --data.missing-values "
-                        f"{extreme:.15g} NA '' --data.missing fill, and otherwise "
-                        "--data.missing-values NA ''"
-                    )
-                else:
-                    yield f"{cause}: correct it, or add it to --data.missing-values"
+        codes = _far_codes(values, options)
+        far = codes or _outliers(values)
+        if not far:
+            return
+        line = lines[np.argmax(column.values == far[0])]
+        cause = (
+            f"column `{name}` has {far[0]:.15g} in {reading.place} {line}, far from all others, "
+            "which then look alike"
+        )
+        if not codes:
+            yield f"{cause}: correct it, or add it to --data.missing-values"
+            return
+        # Each option replaces its present list.
+        missing = join([*(f"{code:.15g}" for code in codes), *options.missing_values])
+        valid = join(f"{code:.15g}" for code in (*codes, *options.valid_numbers))
+        yield Undecided(
+            f"{cause}: if it means a missing value, add --data.missing-values {missing} "
+            f"--data.missing fill, and otherwise --data.valid-numbers {valid}"
+        )
+
+
+def _far_codes(values: np.ndarray, options: ReadOptions) -> list[float]:
+    """Returns the codes for missing values that are farther from the others than these are apart.
+
+    No code counts among the others, or 998 would hide 999. Unlike outliers, codes may be frequent.
+    """
+    is_code = options.is_code(values)
+    if is_code.all() or not is_code.any():
+        return []
+    others = values[~is_code]
+    low, high = others.min(), others.max()
+    codes = np.unique(values[is_code])
+    distances = np.maximum(low - codes, codes - high)
+    # Percentages from 94 to 99 have no gap, although only 94 and 95 are no codes.
+    gap = max(high - low, max(-low, high) / 10)
+    return codes[distances > gap].tolist() if low < high else []
+
+
+def _outliers(values: np.ndarray) -> list[float]:
+    """Returns the least or the largest of the `values`, if it is rare and an outlier."""
+    low, high = values.min(), values.max()
+    first = [value for value in values[:MIN_ROWS] if low < value < high]
+    if first and OUTLIER * np.ptp(first) >= high - low:
+        return []  # a few rows are already far enough apart
+    for extreme in (low, high):
+        others = values[values != extreme]
+        if len(others) >= 0.99 * len(values) - 1 and 0 < OUTLIER * np.ptp(others) < high - low:
+            return [extreme]
+    return []
 
 
 def _numbers_as_texts(texts: set[str]) -> str | None:

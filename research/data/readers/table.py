@@ -115,6 +115,17 @@ Choose = Callable[[list[str]], Iterable[str]]
 
 MISSING_VALUES = ("", "NA", "N/A", "n/a", "NaN", "nan", "NULL", "null", "#N/A", "?")
 
+CODES = tuple(
+    float(sign + digits)
+    for sign in ("", "-")
+    for nines in ("9" * length for length in range(1, 9))
+    for digits in (
+        *(nines + last for last in ("6", "7", "8", "9", "9.9", "9.99", "9.999")),
+        *(digit * (len(nines) + 1) for digit in "78"),
+    )
+)
+"""Numbers that mark missing values in surveys and registries, such as 999, 998, 777 and -99.9."""
+
 ONLY_LATE = "are only in late rows"
 SEEMS_TO_NUMBER = "seems only to number the rows"
 
@@ -148,6 +159,13 @@ class ReadOptions:
     keeps_white_space: bool = False
     """Whether texts keep the white space at their ends and their no-break spaces, as documents
     must. Otherwise `a ` and `a` are the same category."""
+    valid_numbers: tuple[float, ...] = ()
+    """Those of the `CODES` that are true values."""
+
+    def is_code(self, values: np.ndarray) -> np.ndarray:
+        """Returns whether each number may mark a missing value, also as a stored float32."""
+        codes = np.setdiff1d(CODES, self.valid_numbers)
+        return np.isin(values, [*codes, *codes[np.abs(codes) < 1e4].astype(np.float32)])
 
 
 @dataclass(frozen=True, eq=False)

@@ -50,6 +50,8 @@ LATER_OPTIONS = (
     *("time", "group", "dates", "date_order"),
 )
 """Options that earlier versions lacked. With their defaults, they are not part of the digest."""
+NOT_IN_DIGEST = ("path", "batch", "schema", "schema_text", "file_splits", "valid_numbers")
+"""Options that change no example, or whose effect the digest has in another form."""
 MAX_EXAMINED = 50
 """Number of the unread columns that are examined for an order of time, and for persons."""
 
@@ -108,8 +110,8 @@ class TableFile(TableSettings):
         has_classes = dict.fromkeys(targets, isinstance(rows.targets, Classes))
         option = "--data.person" if stated.split == "record" else "--data.group"
         inputs = [part.name for part in rows.inputs.columns]
-        doubts += doubts_about_persons(table, inputs, has_classes, option)
-        return doubts + doubts_about_persons(first, unread, has_classes, option)
+        doubts += doubts_about_persons(table, inputs, has_classes, option, inputs)
+        return doubts + doubts_about_persons(first, unread, has_classes, option, inputs)
 
     def _first_rows(self, table: Table) -> Table:
         """Returns the first rows of the file as texts, also of the columns that `table` lacks. If
@@ -240,7 +242,7 @@ class TableFile(TableSettings):
         is_parquet = isinstance(self, ParquetConfig)
         for each in fields(self):
             is_default = getattr(self, each.name) == each.default
-            is_place = each.name in ("path", "batch", "schema", "schema_text", "file_splits")
+            is_place = each.name in NOT_IN_DIGEST
             is_later = each.name in LATER_OPTIONS or (is_parquet and each.name == "missing_values")
             if is_place or (is_default and is_later):
                 del settings[each.name]

@@ -180,6 +180,9 @@ class TableSettings:
     date_order: Order | None = field(default=None, kw_only=True)
     """Order of day, month and year in dates such as 01/02/2024 (None: what the dates show)."""
 
+    valid_numbers: tuple[float, ...] = field(default=(), kw_only=True)
+    """Numbers such as 999 that are true values, although they look like codes for missing ones."""
+
     @property
     def targets(self) -> list[str]:
         """Names of the columns to predict."""
@@ -201,6 +204,7 @@ class TableSettings:
             names=tuple(exact),
             labels=() if values else tuple(set(self.targets) - set(self.categories) - exact),
             numbers=number_formats([*inputs, *values]),
+            valid_numbers=self.valid_numbers,
         )
 
     def check_own_scales(self) -> None:

@@ -109,6 +109,10 @@ class LabeledTextConfig:
     the split."""
     date_order: Order | None = field(default=None, kw_only=True)
     """Order of day, month and year in dates such as 01/02/2024 (None: what the dates show)."""
+    missing_values: tuple[str, ...] = field(default=MISSING_VALUES, kw_only=True)
+    """Texts and numbers that stand for a missing value."""
+    valid_numbers: tuple[float, ...] = field(default=(), kw_only=True)
+    """Numbers such as 999 that are true values, although they look like codes for missing ones."""
 
     @property
     def length(self) -> int:
@@ -222,6 +226,8 @@ class LabeledTextConfig:
             names=tuple(filter(None, (*self.inputs, self.client, self.person, self.group))),
             labels=tuple(name for name in (self.target, self.time) if name),
             only_texts=True,
+            missing_values=self.missing_values,
+            valid_numbers=self.valid_numbers,
         )
 
     def _found(self) -> Found:

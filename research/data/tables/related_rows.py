@@ -4,13 +4,15 @@ Rows are related if a column names their splits, orders them in time, or identif
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from shlex import quote
 
 import numpy as np
 
 from research.data.files.finder import Leak
 from research.data.readers.table import Column, Table
+from research.data.schema.dates import has_dates
 from research.data.tables.examples import IDENTIFIER, contents_of, named_splits
 from research.data.tables.inference import MAX_CLASSES, is_in_order_of_time
 
@@ -23,6 +25,9 @@ MIN_PERSONS = 10
 SHARE_OF_PERSONS, SHARE_OF_OTHERS = 0.25, 0.9
 """Share of a target's variance that persons may explain, and that other identifiers may. A store
 rightly tells much about its sales, so only a target that belongs to it is a fault."""
+SHARE_OF_TRAITS = 0.99
+"""Share of a trait's variance that its persons explain. An age may rise between two visits."""
+EXAMINED_ROWS = 2**16
 
 
 def doubts_about_split(columns: Mapping[str, Column], targets: Iterable[Column] = ()) -> list[str]:
@@ -43,38 +48,88 @@ def doubts_about_split(columns: Mapping[str, Column], targets: Iterable[Column] 
 
 def _follows_neighbors(target: Column) -> bool:
     """Returns whether the autocorrelation of a `target` exceeds 0.9, as that of a price does."""
-    values = target.texts.codes if target.is_text else target.values
+    values = _keys(target)
     steps = np.diff(values)
     is_sorted_by_class = np.count_nonzero(steps) <= MAX_CLASSES
     return not is_sorted_by_class and bool(steps.var() < 2 * (1 - 0.9) * values.var())
 
 
 def doubts_about_persons(
-    table: Table, names: Iterable[str], targets: Mapping[str, bool], option: str
+    table: Table,
+    names: Iterable[str],
+    targets: Mapping[str, bool],
+    option: str,
+    inputs: Collection[str] = (),
 ) -> list[str]:
     """Returns a sentence if one of the columns `names` identifies persons whose rows share their
-    target. `targets` says whether each target has classes, and `option` splits by a column."""
+    target. `targets` says whether each target has classes, and `option` splits by a column.
+    The columns `inputs` may have traits of persons."""
+    first = table.select(np.arange(min(len(table), EXAMINED_ROWS)))
     limits = {}
     for name in names:
+        is_identifier = IDENTIFIER.fullmatch(name) or _has_serial_numbers(table.columns[name])
         if _PERSON.fullmatch(name):
             limits[name] = SHARE_OF_PERSONS
-        elif IDENTIFIER.fullmatch(name) or _has_serial_numbers(table.columns[name]):
+        elif is_identifier or _has_persons(first, name, targets, inputs):
             limits[name] = SHARE_OF_OTHERS
     if not limits:
         return []
     # Whole copies of a row stay in one split anyway.
     distinct = np.unique(contents_of(table, ""), return_index=True)[1]
     for name, limit in limits.items():
-        column = table.columns[name]
-        rows = distinct[~column.missing[distinct]]
-        persons = column.texts.codes if column.is_text else column.values
         for target, has_classes in targets.items():
-            values = table.columns[target]
-            known = rows[~values.missing[rows]]
-            if _explained(persons[known], values.select(known), has_classes) > limit:
+            persons, values = (table.columns[n].select(distinct) for n in (name, target))
+            if _explained(persons, values, has_classes) > limit:
                 cause = f"a shuffle parts the rows of one `{name}`, whose targets are alike"
                 return [Leak(f"{cause}, so scores are too good: use {option} {quote(name)}")]
     return []
+
+
+def _has_persons(
+    table: Table, name: str, targets: Mapping[str, bool], inputs: Collection[str]
+) -> bool:
+    """Returns whether the values of the column `name` behave like persons, whatever it is called.
+
+    Persons are many, with few rows each. These rows repeat a target, and also a trait: a number
+    among the `inputs`, such as the age. A diagnosis may decide the target too, but the ages of its
+    rows differ. A city has a population, but seldom decides the target.
+    """
+    persons = _with_numbers(table.columns[name])
+    has_fractions = not persons.is_text and (persons.values % 1 > 0).any()
+    if has_fractions or has_dates(persons):
+        return False
+    first_rows = np.unique(_keys(persons), return_index=True)[1]  # in the order of the values
+    if len(first_rows) ** 2 < len(table):
+        return False
+    shares = (_explained(persons, table.columns[target], targets[target]) for target in targets)
+    if max(shares) <= SHARE_OF_OTHERS:
+        return False
+    for other in set(inputs).intersection(table.columns) - {name}:
+        trait = _with_numbers(table.columns[other])
+        if trait.is_text:  # a category can have a wider one, as a city has its country
+            continue
+        values = trait.values[first_rows]
+        values = values[~np.isnan(values)]
+        if len(np.unique(values)) < MIN_PERSONS:
+            continue
+        # A year is a quantity, which a price index follows. Persons 7 and 8 have unrelated ages.
+        is_unrelated = persons.is_text or np.diff(values).var() > values.var()
+        if is_unrelated and _explained(persons, trait, has_classes=False) > SHARE_OF_TRAITS:
+            return True
+    return False
+
+
+def _with_numbers(column: Column) -> Column:
+    """Returns a column of numbers for texts that are all numbers, as those of unread columns."""
+    if column.is_text:
+        with suppress(ValueError):
+            numbers = np.array([text or "nan" for text in column.texts.known], float)
+            return Column(np.where(np.isfinite(numbers), numbers, np.nan)[column.texts.codes])
+    return column
+
+
+def _keys(column: Column) -> np.ndarray:
+    return column.texts.codes if column.is_text else column.values
 
 
 def _has_serial_numbers(column: Column) -> bool:
@@ -84,10 +139,12 @@ def _has_serial_numbers(column: Column) -> bool:
     return len(prefixes) == 1 and prefixes.pop().strip(" _-").isalpha()
 
 
-def _explained(persons: np.ndarray, target: Column, has_classes: bool) -> float:
-    """Returns the share of a target's variance that `persons` explain, by a one-way analysis of
-    variance of those with several rows. It is 0 if they are few, or if it may be chance."""
-    _, persons, sizes = np.unique(persons, return_inverse=True, return_counts=True)
+def _explained(column: Column, target: Column, has_classes: bool) -> float:
+    """Returns the share of a target's variance that the persons in a `column` explain, by a one-way
+    analysis of variance of those with several rows. It is 0 if they are few, or may be chance."""
+    is_known = ~(column.missing | target.missing)
+    target = target.select(is_known)
+    _, persons, sizes = np.unique(_keys(column)[is_known], return_inverse=True, return_counts=True)
     is_repeated = sizes[persons] > 1
     num_rows, num_persons = int(is_repeated.sum()), int((sizes > 1).sum())
     if num_persons < MIN_PERSONS or num_rows < len(persons) / 10:
@@ -95,8 +152,8 @@ def _explained(persons: np.ndarray, target: Column, has_classes: bool) -> float:
     persons = persons[is_repeated]
     if has_classes or target.is_text:  # the sums of squares of one-hot vectors
         labels = target.texts.codes[is_repeated]
-        cells, counts = np.unique(np.stack([persons, labels]), axis=1, return_counts=True)
-        within = num_rows - (counts**2 / sizes[cells[0]]).sum()
+        cells, counts = np.unique(labels.astype(int) * len(sizes) + persons, return_counts=True)
+        within = num_rows - (counts**2 / sizes[cells % len(sizes)]).sum()
         total = num_rows - (np.bincount(labels) ** 2).sum() / num_rows
     else:
         values = target.values[is_repeated]
