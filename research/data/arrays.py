@@ -9,6 +9,7 @@ import hashlib
 import json
 import uuid
 import zipfile
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields
@@ -29,9 +30,10 @@ from research.data.own_dataset import PERSONS, GivenExamples, own_dataset, with_
 from research.data.schema import Schema
 from research.data.schema.private import Noise
 from research.data.schema.stated import stated_schema
+from research.data.splits import is_by_client
 from research.data.stream_kinds import is_stream
 from research.data.streams import NO_SIZE, settled
-from research.data.user_examples import Preparation, collect, is_sequence
+from research.data.user_examples import Preparation, collect, is_sequence, leaves, to_example
 from research.errors import UserError
 
 MAX_BYTES = 2**30
@@ -370,22 +372,29 @@ def preparation_of_records(config: object) -> Preparation:
     )
 
 
-def usual_size_of(config: object) -> float:
-    """Returns the root mean square of a typical training example, or 0 unless its inputs are an
-    array of floats that this process can read. A schema lacks it, since no ε would cover it."""
-    if not isinstance(config, ArraysConfig) or config.transform or config.evaluation_transform:
-        return 0.0
+def usual_sizes_of(config: object) -> dict[str, float]:
+    """Returns the root mean square of a typical training example before any transform, for each
+    array of floats or bytes that this process can read. A schema lacks it, since no ε covers it."""
+    if not isinstance(config, ArraysConfig):
+        return {}
     try:
         train = value_of(config.train)
     except UserError:
-        return 0.0
+        return {}
     if not isinstance(train, Mapping | tuple):
-        return 0.0
-    inputs = train[0] if isinstance(train, tuple) else train.get("inputs")
-    if not isinstance(inputs, np.ndarray) or inputs.dtype.kind != "f":
-        return 0.0
-    some = inputs[:: len(inputs) // 1000 + 1].astype(np.float64)
-    return float(np.sqrt(np.median((some**2).reshape(len(some), -1).mean(axis=1))))
+        return {}
+    squares = defaultdict(list)
+    parts = [*train.values()] if isinstance(train, Mapping) and is_by_client(train) else [train]
+    for part in parts:
+        for name, array in leaves(to_example(part, "train", is_batch=True)["inputs"]):
+            is_measured = isinstance(array, np.ndarray) and array.dtype.char in "efdB"
+            if is_measured and array.size and not (name and name == config.target):
+                some = array[:: len(array) // 1000 + 1].astype(np.float64)
+                squares[name].append((some**2).reshape(len(some), -1).mean(axis=1))
+    sizes = {name: float(np.median(np.concatenate(own))) ** 0.5 for name, own in squares.items()}
+    if len(config.inputs) == 1 and config.inputs[0] in sizes:  # new records need not name it
+        sizes[""] = sizes[config.inputs[0]]
+    return sizes
 
 
 def refuse_stream(config: Any) -> None:

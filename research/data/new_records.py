@@ -10,13 +10,13 @@ import math
 import os
 import re
 import zipfile
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 from numpy.lib import format as npy
@@ -31,7 +31,7 @@ from research.data.files.finder import Undecided
 from research.data.images.folders import iter_images, stated_classes
 from research.data.images.pixels import pixels_of, standardized
 from research.data.readers.read import read_chunks
-from research.data.readers.table import MISSING_VALUES, ReadOptions, Table
+from research.data.readers.table import MISSING_VALUES, Column, ReadOptions, Table
 from research.data.schema.dates import with_days
 from research.data.schema.encoding import (
     Replaced,
@@ -44,6 +44,7 @@ from research.data.schema.encoding import (
     is_unknown,
     measured,
     number_formats,
+    scaled,
     target_columns,
     text_columns,
     texts_of,
@@ -97,26 +98,66 @@ MAX_ROWS = 65_536
 OTHER_SCALE = 20
 """Factor from which numbers have another scale. Usual mistakes are 100, 255 and 1,000. At most one
 training value in 400 can be this many times their root mean square."""
+FAR = 10
+"""Number of deviations from which a number is far. At most one training value in 100 can be so."""
+IF_RIGHT = "--extrapolate (extrapolate=True in Python) if the numbers are right"
 MIN_COMPARED = 10
-"""Number of different values from which their scale shows."""
+"""Number of different values from which their scale shows. Half as many far ones show it too."""
 
 
-def has_other_scale(values: np.ndarray, usual: float, may_be_small: bool) -> bool:
-    """Returns whether `values` have another scale than those whose root mean square is `usual`."""
-    sizes = np.abs(values[np.isfinite(values)]).astype(np.float32)
-    if not usual or not sizes.size:
-        return False
-    is_large = np.mean(sizes > OTHER_SCALE * usual) > 0.1
-    is_small = not may_be_small and sizes.max() < usual / OTHER_SCALE
-    return bool(is_large or is_small) and len(np.unique(sizes)) >= MIN_COMPARED
+class Scale(NamedTuple):
+    """The sizes that show another scale than that of training, without their signs."""
+
+    smallest: float
+    """Size that some new value has to reach."""
+    largest: float
+    """Size that only a few new values may exceed."""
+
+    @classmethod
+    def around(cls, mean: float, deviation: float) -> Self:
+        """Returns the scale of a column. Another unit also changes sizes by a factor of 2 or more,
+        so next year's dates are on the scale of this year's, however narrow these are."""
+        size = abs(mean)
+        smallest = 0.0  # most values of a skewed column can be near 0
+        if size >= deviation:
+            smallest = max(size / OTHER_SCALE, min(size - FAR / 2 * deviation, size / 2))
+        return cls(smallest, max(size + FAR * deviation, 2 * size))
+
+    @classmethod
+    def of_size(cls, usual: float) -> Self:
+        """Returns the scale of an array with this root mean square, whose features may differ."""
+        return cls(usual / OTHER_SCALE, usual * OTHER_SCALE or math.inf)
+
+    def excludes(self, values: np.ndarray) -> bool:
+        """Returns whether `values` have another scale. A few unusual ones cannot show that."""
+        sizes = np.abs(values[np.isfinite(values)].astype(np.float32))
+        large = sizes[sizes > self.largest]
+        if len(large) > len(sizes) / 10:
+            return len(np.unique(large)) >= MIN_COMPARED / 2
+        return bool((sizes < self.smallest).all()) and len(np.unique(sizes)) >= MIN_COMPARED
 
 
-def _check_scale(values: np.ndarray, usual: float, name: str, may_be_small: bool = False) -> None:
-    if has_other_scale(values, usual, may_be_small):
+def _check_scale(values: np.ndarray, scale: Scale, usual: float, name: str) -> None:
+    if scale.excludes(values):
         raise UserError(
             f"{name} has values from {np.nanmin(values):.3g} to {np.nanmax(values):.3g}, but those "
-            f"of training had a size of about {usual:.3g}: give them on that scale"
+            f"of training had a size of about {usual:.3g}: give them on that scale, or add "
+            f"{IF_RIGHT}"
         )
+
+
+def look_raw(rows: np.ndarray, inputs: TableInputs) -> bool:
+    """Returns whether `rows` are unusual as standardized features, but usual as raw numbers."""
+    numbers = [part for part in inputs.columns if isinstance(part, Number)]
+    if rows.shape[1:] != (len(numbers),) or len(np.unique(rows)) < MIN_COMPARED:
+        return False
+    features = [scaled(x.astype(float), part) for x, part in zip(rows.T, numbers, strict=True)]
+    return bool(share_of_unusual(np.array(features)) < share_of_unusual(rows) / 5)
+
+
+def share_of_unusual(features: np.ndarray) -> float:
+    """Returns the share of standardized numbers beyond 3 deviations, at most 1/9 in training."""
+    return float(np.mean(np.abs(features) > 3)) if features.size else 0.0
 
 
 @dataclass
@@ -136,8 +177,10 @@ class NewRecords:
     with_targets: bool = False
     preparation: Preparation | None = None
     """The transform and the columns of held-out examples, if these have a transform."""
-    usual_size: float = 0.0
-    """Root mean square of a training example, if the schema does not scale it (0: unknown)."""
+    usual_sizes: Mapping[str, float] = field(default_factory=dict)
+    """Root mean square of each array of a raw training example, as far as it is known."""
+    extrapolate: bool = False
+    """Whether numbers are taken as they are, however far from those of training."""
     notes: list[str] = field(default_factory=list)
     """Sentences about all that was replaced or left out. They are complete after the last chunk."""
 
@@ -220,9 +263,12 @@ class NewRecords:
         )
         replaced, lacking, unusable = Replaced(), dict.fromkeys([*names, *labels], 0), 0
         lengths: Counter[int] = Counter()
+        far: Counter[str] = Counter()
         for table in self._tables(source, options, choose):
             kept = {name: table.columns[name].values for name in self.keep}
             table = with_days(table, parts)
+            if isinstance(inputs, TableInputs) and not (self.schema.by_client or self.extrapolate):
+                table = self._on_scale(table, inputs, far)
             is_usable = self._usable(table, inputs, labels, lacking)
             unusable += int((~is_usable).sum())
             if targets:
@@ -233,8 +279,6 @@ class NewRecords:
                 lengths.update(counts.tolist())
             else:
                 replaced.add(table.select(is_usable), inputs)
-                if not self.schema.by_client:
-                    _check_units(table, inputs)
                 features = self._features(table, by_row)
             yield Chunk(
                 features, encode_targets(table, targets) if targets else None, is_usable, kept
@@ -244,6 +288,8 @@ class NewRecords:
             result = "are left out" if targets else "have no prediction"
             self.notes.append(f"{unusable:,} rows lack a known value and {result}: {columns}")
         self.notes += replaced.sentences()
+        if far.total():
+            self.notes.append(f"numbers are far from the training values: {counts_text(+far)}")
         if isinstance(inputs, TextInputs):
             self.notes += cut_sentence(lengths, inputs.context)
 
@@ -305,17 +351,36 @@ class NewRecords:
             features[clients == name] = encode_rows(table, inputs_of(name), clients == name)
         return features
 
+    def _on_scale(self, table: Table, inputs: TableInputs, far: Counter[str]) -> Table:
+        """Returns `table` with missing values for codes such as 999. `far` counts other outliers.
 
-def _check_units(table: Table, inputs: TableInputs) -> None:
-    """Raises UserError for a column of numbers on another scale than that of training."""
-    for part in inputs.columns:
-        # A stated or noisy scale need not be that of the training rows.
-        if isinstance(part, Number) and part.origin == "inferred" and not part.is_constant:
+        Raises UserError for a column on another scale, and for codes unless `missing` allows them.
+        """
+        columns = dict(table.columns)
+        for part in inputs.columns:
+            # A stated or noisy scale need not be that of the training rows.
+            if not isinstance(part, Number) or part.origin != "inferred" or part.is_constant:
+                continue
             assert part.mean is not None and part.deviation is not None
-            values = measured(table.columns[part.name].values, part)
+            values = measured(columns[part.name].values, part)
+            scale = Scale.around(part.mean, part.deviation)
             usual = math.hypot(part.mean, part.deviation)
-            is_skewed = abs(part.mean) < part.deviation  # most of its values can be near 0
-            _check_scale(values, usual, f"{table.file}: column `{part.name}`", is_skewed)
+            _check_scale(values, scale, usual, f"{table.file}: column `{part.name}`")
+            # A rare count can be 88 or 97, so a code has to be farther than other far numbers.
+            is_far = np.abs(values - part.mean) > 2 * (scale.largest - abs(part.mean))
+            is_code = is_far & self.options.is_code(values) & (not part.date)
+            far[part.name] += int(np.sum((np.abs(values) > scale.largest) & ~is_code))
+            if not is_code.any():
+                continue
+            # A run that fills empty cells has not said that a code is one.
+            if self.missing != "fill" and (self.missing or inputs.missing) != "drop":
+                raise UserError(
+                    f"{table.file}, line {table.lines[is_code][0]}: column `{part.name}` has "
+                    f"{values[is_code][0]:g}, which may mean a missing value: correct it, or add "
+                    f"--missing fill or drop, or {IF_RIGHT}"
+                )
+            columns[part.name] = Column(np.where(is_code, np.nan, columns[part.name].values))
+        return replace(table, columns=columns)
 
 
 def image_chunks(records: "NewRecords", source: Any, inputs: ImageInputs) -> Iterator[Chunk]:
@@ -453,7 +518,23 @@ def _transformed(records: NewRecords, steps: Preparation, parts: Iterator[Tree])
     rows = enumerate(row for part in parts for row in _rows_of(part))
     while chunk := list(itertools.islice(rows, records.chunk_size)):
         indexes = [index for index, _ in chunk]
+        # After a transform such as x / 127.5 - 1, pixels from 0 to 1 would have their usual size.
+        _check_sizes(records, [row for _, row in chunk])
         yield stacked([*itertools.starmap(prepared, chunk)], indexes, "the records")
+
+
+def _check_sizes(records: NewRecords, parts: list[Tree]) -> None:
+    """Raises UserError if an array in the raw `parts` has another scale than in training."""
+    arrays = defaultdict(list)
+    for part in parts:
+        inputs = part.get("inputs", part) if isinstance(part, Mapping) else part
+        for name, array in leaves(inputs):
+            is_number = isinstance(array, np.ndarray | np.number) and array.dtype.kind in "fiu"
+            if is_number and name in records.usual_sizes:
+                arrays[name].append(array.ravel())
+    for name, own in arrays.items():
+        usual = records.usual_sizes[name]
+        _check_scale(np.concatenate(own), Scale.of_size(usual), usual, f"`{name or 'inputs'}`")
 
 
 def _rows_of(part: Tree) -> Iterable[Tree]:
@@ -491,12 +572,16 @@ def _given_arrays(records: "NewRecords", source: Any, inputs: ArrayInputs) -> It
         part = slice(start, start + records.chunk_size)
         arrays = map_arrays(lambda array, part=part: np.asarray(array[part]), source)
         arrays = to_device_types({"inputs": arrays}, "the records")["inputs"]
-        if inputs.mean is None and records.usual_size:
-            _check_scale(arrays, records.usual_size, "`inputs`")
+        if inputs.mean is None and records.preparation is None:
+            _check_sizes(records, [arrays])
         if inputs.mean is not None:
             scale = np.squeeze(inputs.mean), np.squeeze(np.array(inputs.deviation))
             usual = math.sqrt(np.mean(np.hypot(*scale) ** 2))
-            _check_scale(arrays, usual, "`inputs`", may_be_small=arrays.dtype.kind != "f")
+            sizes = Scale.of_size(usual)
+            if arrays.dtype.kind != "f":  # whole numbers are no shares of 1, but a dark image
+                sizes = sizes._replace(smallest=0.0)
+            if not records.extrapolate:
+                _check_scale(arrays, sizes, usual, "`inputs`")
             examples = LabeledArrays(arrays, np.zeros(len(arrays), np.int32), *scale)
             arrays = examples.rows(np.arange(len(arrays)))["inputs"]
         arrays = map_arrays(_as_type, arrays, expected)

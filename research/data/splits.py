@@ -90,7 +90,7 @@ def split_examples(
     Raises UserError if the examples have a wrong form, or are too few.
     """
     names: tuple[str, ...] = ()
-    if _is_by_client(train):
+    if is_by_client(train):
         names = tuple(map(str, train))
     part = _read(train, "train", names)
     if clients is not None:
@@ -128,7 +128,7 @@ def split_examples(
 def _read(value: Any, where: str, clients: tuple[str, ...]) -> Part:
     """Returns the examples of one split. `clients` has the names of the clients, if there are
     any. Held-out examples that are not given by client are a central set, which nobody owns."""
-    if _is_by_client(value):
+    if is_by_client(value):
         if unknown := [name for name in map(str, value) if name not in clients]:
             raise UserError(
                 f"{where} has the client {unknown[0]!r}, which has no training examples: "
@@ -145,7 +145,7 @@ def _read(value: Any, where: str, clients: tuple[str, ...]) -> Part:
     return Part(part.examples, np.full(len(part), NOBODY)) if clients else part
 
 
-def _is_by_client(value: Any) -> bool:
+def is_by_client(value: Any) -> bool:
     """Returns whether `value` is a dict with the examples of each client."""
     return (
         isinstance(value, Mapping)

@@ -20,12 +20,12 @@ from research.algorithms.own_loss import TreeModule, Trees
 from research.algorithms.programs import Programs
 from research.base import Tree
 from research.base.plain_text import printable
-from research.data.arrays import ArraysConfig, preparation_of_records, usual_size_of
-from research.data.new_records import NewRecords, has_other_scale
+from research.data.arrays import ArraysConfig, preparation_of_records, usual_sizes_of
+from research.data.new_records import NewRecords, Scale, look_raw, share_of_unusual
 from research.data.readers.table import Decimal, ReadOptions
 from research.data.schema import Schema
 from research.data.schema.encoding import decoded, uncertainty
-from research.data.schema.record import Classes, Missing, Targets
+from research.data.schema.record import Classes, Missing, TableInputs, Targets
 from research.data.shapes import Zeros
 from research.errors import UserError
 from research.hosts.group.log import inform
@@ -61,6 +61,7 @@ class RecordOptions(Dialect, total=False):
     missing: Missing | None
     keep: Sequence[str]
     with_targets: bool
+    extrapolate: bool
 
 
 class TrainedModel:
@@ -133,10 +134,9 @@ class TrainedModel:
         if not (is_frame or isinstance(inputs, np.ndarray | jax.Array)):
             return inputs
         is_raw = is_frame or inputs.dtype == np.uint8
-        if not (is_raw or has_other_scale(np.asarray(inputs), 1.0, may_be_small=True)):
-            return inputs
-        # The schema is read last, since that of an old run needs its data.
         if np.dtype(getattr(self.input_types, "dtype", int)).kind != "f":  # such as tokens
+            return inputs
+        if not is_raw and not self._lack_scaling(np.asarray(inputs)):
             return inputs
         parts = replace(self.schema, targets=None).parts()
         if not is_frame and all(getattr(part, "mean", None) is None for part in parts):
@@ -148,6 +148,17 @@ class TrainedModel:
             )
         records = NewRecords(self.schema, self._engine.single.built.specification, missing="refuse")
         return np.concatenate([chunk.inputs for chunk in records.chunks(inputs)])
+
+    def _lack_scaling(self, inputs: np.ndarray) -> bool:
+        """Returns whether `inputs` are not standardized, as far as their values show that."""
+        is_large = Scale.of_size(1.0)._replace(smallest=0.0).excludes(inputs)
+        if not is_large and share_of_unusual(inputs) <= 1 / 4:
+            return False
+        try:  # the schema is read last, since that of an old run needs its data
+            encoding = self.schema.inputs
+        except UserError:
+            return False
+        return is_large or (isinstance(encoding, TableInputs) and look_raw(inputs, encoding))
 
     def totals(self, batch: dict[str, Tree]) -> Totals:
         """Returns the sums of the loss and of its metrics over a `batch` of encoded examples."""
@@ -192,12 +203,14 @@ class TrainedModel:
         missing: Missing | None = None,
         keep: Sequence[str] = (),
         with_targets: bool = False,
+        extrapolate: bool = False,
         **dialect: Unpack[Dialect],
     ) -> NewRecords:
         """Returns the reader of raw records.
 
         `client` chooses the scales, if each client has its own. `missing` is refuse, drop or fill
-        (None: as in training). `keep` are columns to copy, such as an ID. `dialect` has the
+        (None: as in training). `keep` are columns to copy, such as an ID. `extrapolate` takes
+        numbers that seem to be on another scale, or codes for missing values. `dialect` has the
         `separator`, `decimal`, `encoding` or `sheet` of a file that does not show them.
         """
         self.check_predicts()
@@ -210,7 +223,7 @@ class TrainedModel:
             raise UserError(f"--missing is {missing!r}, but must be refuse, drop or fill")
         columns = (keep,) if isinstance(keep, str) else tuple(keep)
         specification = self._engine.single.built.specification
-        options = ReadOptions(**dialect)
+        options = ReadOptions(**dialect, valid_numbers=getattr(self._data, "valid_numbers", ()))
         return NewRecords(
             self.schema,
             specification,
@@ -220,12 +233,13 @@ class TrainedModel:
             options=options,
             with_targets=with_targets,
             preparation=preparation_of_records(self._data) if self.is_transformed else None,
-            usual_size=self._usual_size,
+            usual_sizes={} if extrapolate else self._usual_sizes,
+            extrapolate=extrapolate,
         )
 
     @functools.cached_property
-    def _usual_size(self) -> float:
-        return usual_size_of(self._data)
+    def _usual_sizes(self) -> dict[str, float]:
+        return usual_sizes_of(self._data)
 
     def check_predicts(self) -> None:
         """Raises UserError if the algorithm has left a part of this model untrained."""

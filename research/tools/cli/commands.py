@@ -402,6 +402,12 @@ def add_reading_options(parser: Parser) -> None:
     parser.add_argument("--decimal", choices=(".", ","), help="decimal separator of FILE")
     parser.add_argument("--encoding", help="encoding of FILE, such as cp1252")
     parser.add_argument("--sheet", help="sheet of a workbook")
+    parser.add_argument(
+        "--extrapolate",
+        action="store_true",
+        default=None,
+        help="take numbers that are far from those of training",
+    )
 
 
 def add_personal(parser: Parser) -> None:
@@ -434,7 +440,7 @@ def site_guarantee(target: Path, model: Any, options: argparse.Namespace) -> dic
 
 def reading_options(options: argparse.Namespace) -> dict[str, Any]:
     """Returns those of these options that the user has given."""
-    names = ("missing", "client", "separator", "decimal", "encoding", "sheet")
+    names = ("missing", "client", "separator", "decimal", "encoding", "sheet", "extrapolate")
     return {name: value for name in names if (value := getattr(options, name)) is not None}
 
 

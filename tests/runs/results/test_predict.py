@@ -16,7 +16,7 @@ from flax import nnx
 from PIL import Image
 from safetensors.numpy import load_file
 from scipy import special, stats
-from sklearn import metrics
+from sklearn import datasets, metrics
 
 import research
 from research import Adam, CSVConfig, Experiment, ImageFolderConfig, MLPConfig, RunConfig
@@ -436,6 +436,68 @@ def test_a_column_in_another_unit_is_refused(loaded):
         with pytest.raises(UserError, match="column `amount` has values .* about 5e"):
             loaded.predict(rows.assign(amount=rows["amount"] * factor))
     assert len(loaded.predict(rows.assign(amount=[1e9, *rows["amount"][1:]]))["prediction"]) == 20
+
+
+@pytest.fixture(scope="module")
+def iris(tmp_path_factory):
+    """The rows of the iris data in cm, and a run on them."""
+    folder, rows = tmp_path_factory.mktemp("iris"), datasets.load_iris(as_frame=True).frame
+    rows.to_csv(folder / "iris.csv", index=False)
+    data = CSVConfig(str(folder / "iris.csv"), target="target")
+    run = research.train(Experiment(research.LinearConfig(), data), steps=1, directory=folder / "r")
+    return rows.to_numpy()[:, :4], research.load(run)
+
+
+def test_millimeters_are_not_taken_for_centimeters(iris):
+    rows, run = iris
+    for factor in (10, 0.1):
+        with pytest.raises(UserError, match="give them on that scale"):
+            run.predict(rows * factor)
+    assert len(run.predict(rows * 10, extrapolate=True)["prediction"]) == 150
+    assert not run.predict(rows[:50]).notes  # one species is no other scale
+    assert not run.predict(np.array([[9.9, 5.0, 8.0, 3.0]])).notes
+    assert "far from the training values" in run.predict(rows[:1] * 10).notes[0]
+
+
+def test_the_command_extrapolates_if_it_is_told_to(iris, tmp_path):
+    (datasets.load_iris(as_frame=True).data * 10).to_csv(tmp_path / "mm.csv", index=False)
+    command = ["predict", str(iris[1].path), str(tmp_path / "mm.csv")]
+    with pytest.raises(SystemExit, match="2"):
+        main(command)
+    assert main([*command, "--extrapolate"]) == 0
+
+
+def test_the_model_refuses_raw_rows_of_small_numbers(iris):
+    rows, run = iris
+    with pytest.raises(UserError, match="give raw records to `predict`"):
+        run.model(rows.astype(np.float32))
+    encoded = ((rows - rows.mean(0)) / rows.std(0)).astype(np.float32)
+    assert run.model(encoded).shape == run.model(3 * encoded).shape == (150, 3)
+
+
+def test_a_code_in_a_new_row_is_a_missing_value(iris):
+    rows, run = iris
+    coded, empty = rows.copy(), rows.copy()
+    coded[:50:8, 2], empty[:50:8, 2] = 999, np.nan
+    with pytest.raises(UserError, match="has 999, which may mean.*--missing fill or drop"):
+        run.predict(coded)
+    for missing in ("fill", "drop"):
+        found, expected = (run.predict(each, missing=missing) for each in (coded, empty))
+        np.testing.assert_array_equal(found.probabilities, expected.probabilities)
+
+
+@pytest.mark.parametrize("has_clients", [False, True])
+def test_transformed_arrays_and_those_of_clients_have_a_scale(has_clients):
+    x, y = np.random.default_rng(0).uniform(0, 100, (60, 3)).astype("f4"), np.arange(60) % 2
+    data = research.ArraysConfig((x, y), transform=shrunk, evaluation_transform=shrunk, batch=8)
+    if has_clients:
+        data = research.ArraysConfig({"a": (x[:30], y[:30]), "b": (x[30:], y[30:])}, batch=8)
+    model = research.Stepper(Experiment(research.LinearConfig(), data)).model
+    assert len(model.predict(x)["prediction"]) == 60
+    for factor in (255, 1 / 255):
+        with pytest.raises(UserError, match="give them on that scale"):
+            model.predict(x * factor)
+        model.predict(x * factor, extrapolate=True)
 
 
 def test_a_run_that_fills_empty_cells_refuses_an_unknown_category(tmp_path):
