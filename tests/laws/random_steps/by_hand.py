@@ -144,7 +144,9 @@ def fedavg(problem, rounds, mu=0.0):
         def with_proximal_term(gradients, weights):
             return optax.tree.add_scale(gradients, mu, optax.tree.sub(weights, start))
 
-        return problem.step(plain_gradients(problem), with_proximal_term)(state, batch)
+        advance = problem.advance(plain_gradients(problem), with_proximal_term)
+        state, (loss, aux) = advance(state, batch)
+        return state, problem.results(loss, aux, batch), aux["targets"]
 
     server = problem.create()
     metrics = []
@@ -158,24 +160,25 @@ def fedavg(problem, rounds, mu=0.0):
             parts = (np.split(examples[name], cuts, axis) for name in ("x", "mask"))
             for x, mask in zip(*parts, strict=True):
                 batch = {"x": x, "mask": mask}
-                state, results = step(state, batch, model_of(server)["weights"])
-                steps.append((results, mask[-1] if axis else mask))
+                state, results, targets = step(state, batch, model_of(server)["weights"])
+                last = mask[-1] if axis else mask
+                # A loss in a loop has the weight of its rows.
+                counts = {"masked mean": last.sum(), "loss": len(last) if axis else targets}
+                steps.append((results, dict.fromkeys(results, len(last)) | counts))
             states.append(state)
         average = mean(states, [examples["mask"].shape[axis] for examples in clients.values()])
         renewed = {name: server[name] for name in ("moments", "key")}
         server = with_model(average | renewed, model_of(average))
-        metrics.append(_of_round(*zip(*steps, strict=True), is_in_loop=bool(axis)))
+        metrics.append(_of_round(*zip(*steps, strict=True)))
     return server, metrics
 
 
-def _of_round(results, masks, is_in_loop):
-    """Adds up the counts of all local steps, keeps their maximum, and averages the rest. A loss in
-    a loop has the weight of its rows."""
-    masked = ("masked mean",) if is_in_loop else ("masked mean", "loss")
+def _of_round(results, counts):
+    """Adds up the sums of all local steps, keeps their maximum, and averages by the `counts`."""
     of_round = {}
     for name in results[0]:
         values = [each[name] for each in results]
-        weights = [mask.sum() if name in masked else len(mask) for mask in masks]
+        weights = [each[name] for each in counts]
         is_total = name in ("sum", "count", "examples")
         of_round[name] = sum(values) if is_total else np.average(values, weights=weights)
         if name == "largest":

@@ -35,6 +35,9 @@ from tests.laws.random_steps.grammar import ALL_OPTIMIZERS, ARGUMENTS, problem_o
 SHARE_OF_LOSSES = 1e-4
 """Share by which the loss of a run may differ. No optimizer amplifies it in two steps."""
 
+DIVERGED = 1e4
+"""Size of a weight from which every softmax is saturated, so that rounding decides a gradient."""
+
 SPIED = {  # a function that runs only if the pass fires
     "padding": (lists.ListedProgram, "run"),
     "sparse rows": (sparse_update, "_with_rows"),
@@ -129,26 +132,26 @@ def calls_of(step, state, inputs):
 
 
 def states_of(step, state, inputs):
-    """Returns the state after each call and the metrics. A state with a NaN is not used again."""
+    """Returns the state after each call and the metrics. A diverged state is not used again."""
     states, metrics = [], []
     for batch in inputs:
         new, results = step(state, batch)
         states.append(jax.device_get(new))
         metrics.append(results)
-        if has_finite_weights(states[-1]):
+        if has_usable_weights(states[-1]):
             state = new
     return states, metrics
 
 
-def has_finite_weights(state):
-    return all(np.isfinite(array).all() for array in jax.tree.leaves(state["weights"]))
+def has_usable_weights(state):
+    return all((abs(array) < DIVERGED).all() for array in jax.tree.leaves(state["weights"]))
 
 
 def starts_of(first, states):
     """Returns the state from which each call of `states_of` has begun."""
     starts = [first]
     for state in states[:-1]:
-        starts.append(state if has_finite_weights(state) else starts[-1])
+        starts.append(state if has_usable_weights(state) else starts[-1])
     return starts
 
 
