@@ -46,6 +46,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from research.base import Tree
 from research.base.spelling import setting
 from research.data.sampling.poisson import TAIL, padded_batch_size
 from research.errors import BudgetSpent, UserError
@@ -440,6 +441,17 @@ class Account:
                 f"{setting('algorithm.noise_multiplier')} or {setting('algorithm.epsilon')}"
             )
         return bisect_left(range(steps), True, lo=step + 2, key=lambda end: not fits(end)) - 1
+
+    def end_of_loop(self, state: Tree, step: int, steps: int) -> int:
+        """Is `last_step` for a loop that may have taken all its `steps`, under another budget."""
+        if step < steps:
+            return self.last_step(state, step, steps)
+        if (epsilon := self.epsilon_after(state, 0)) > self.budget.epsilon:
+            raise UserError(
+                f"this state has already spent ε = {epsilon:.3g}, more than the budget of "
+                f"{self.budget.epsilon:g}: train a new one, in a new folder"
+            )
+        return steps
 
     def summary(self, state: Any) -> str:
         """Returns a sentence with the ε spent so far, and everything that defines it."""

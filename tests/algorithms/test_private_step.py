@@ -355,6 +355,10 @@ def test_only_drawn_batches_train_and_only_within_the_budget():
     assert 0.8 * looser < step.metrics(state)["epsilon"] <= min(2, looser)
     with pytest.raises(UserError, match="each used once"):
         step(state, batch)
+    assert not [*step.batches(state, DATA, steps=count, public_weights=True)]
+    stricter, _ = started(DPSGD(epsilon=1.0, noise_multiplier=2.0), 8, {"data": 1})
+    with pytest.raises(UserError, match=r"already spent ε = 1\.\d+, more than"):
+        stricter.batches(state, DATA, steps=count, public_weights=True)
 
 
 def test_a_batch_of_another_step_is_refused():

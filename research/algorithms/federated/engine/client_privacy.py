@@ -177,7 +177,7 @@ class PrivateRounds(FederatedStep):
         with spelled_as_arguments():
             privacy = self._privacy.resolve(len(everyone), expected, steps)
             account = self._account_for(privacy.release(len(everyone), expected).event, violations)
-            last = account.last_step(own, first, steps) if first < steps else steps
+            last = account.end_of_loop(own, first, steps)
 
         self._clients = everyone
         self._num_clients = len(everyone)

@@ -193,7 +193,7 @@ class PrivateStep(BatchingStep):
         account = Account(algorithm.budget, event, lambda own: own.ledger, _with_ledger)
         first = int(own.step)
         with spelled_as_arguments():
-            last = account.last_step(own, first, steps) if first < steps else steps
+            last = account.end_of_loop(own, first, steps)
         samples = Samples(sampler, self._first.rows, last)
         copies = len(batch_arguments(self._first))
 
