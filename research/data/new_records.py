@@ -183,6 +183,8 @@ class NewRecords:
     """Whether numbers are taken as they are, however far from those of training."""
     notes: list[str] = field(default_factory=list)
     """Sentences about all that was replaced or left out. They are complete after the last chunk."""
+    num_unusable: int = 0
+    """Number of the rows that lack a known value, after the last chunk."""
 
     def chunks(self, source: Any) -> Iterator[Chunk]:
         """Yields the records of a file, a folder, a data frame, images or arrays, in order.
@@ -283,6 +285,7 @@ class NewRecords:
             yield Chunk(
                 features, encode_targets(table, targets) if targets else None, is_usable, kept
             )
+        self.num_unusable = unusable
         if unusable:
             columns = counts_text({name: rows for name, rows in lacking.items() if rows})
             result = "are left out" if targets else "have no prediction"

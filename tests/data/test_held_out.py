@@ -17,6 +17,7 @@ from research.algorithms import DPSGD, FedAvg
 from research.base.risks import accepting
 from research.data import own_dataset
 from research.data.dataset import split_by_permutation
+from research.data.files.finder import refuse_leaks
 from research.data.readers.read import read_table
 from research.data.readers.table import Column
 from research.data.schema.encoding import UNKNOWN, numbers_of
@@ -63,12 +64,18 @@ def test_rows_that_are_equal_by_chance_keep_their_shuffle(has_one_source):
 
 
 @pytest.mark.parametrize(
-    ("name", "values"), [("n", np.arange(60) + 1), ("PatientId", RANDOM.permutation(900)[:60])]
+    ("name", "values"),
+    [
+        ("n", np.arange(60) + 1),
+        ("PatientId", RANDOM.permutation(900)[:60]),
+        ("sample", [f"TCGA-{n % 7}-{n}" for n in range(60)]),
+    ],
 )
 def test_row_numbers_are_an_input_only_if_they_are_named(name, values, tmp_path):
     numbered = TABLE.assign(**{name: values})
     assert_same_examples(loaded(numbered, tmp_path), loaded(TABLE, tmp_path))
-    assert name in loaded(numbered, tmp_path, inputs=("a", name)).columns
+    named = loaded(numbered, tmp_path, inputs=("a", name))
+    assert [column.name for column in named.schema.inputs.columns] == ["a", name]
 
 
 def test_a_quantity_that_differs_in_each_row_stays(tmp_path):
@@ -383,6 +390,37 @@ def test_labeled_texts_take_both_fixes_of_a_code(tmp_path):
         words = shlex.split(re.search(pattern, note)[1])
         fixed = override(Experiment(LinearConfig(), data), words, "research train").data.load()
         assert sum(fixed.sizes().values()) == count and "999" not in "".join(fixed.notes)
+
+
+def reports(path, **columns):
+    """Writes 3 reports of each of 20 patients, who decide the finding."""
+    table = {"report": [f"a pain for {n} days" for n in range(60)], "y": np.arange(60) // 3 % 2}
+    pd.DataFrame(columns | table).to_csv(path / "t.csv", index=False)
+    return research.LabeledTextConfig(str(path / "t.csv"), "y", tokenizer=tokenizer(path))
+
+
+def test_the_names_of_rows_are_not_the_labeled_texts(tmp_path):
+    data = reports(tmp_path, report_id=[f"R{n:04}" for n in range(60)]).load()
+    assert data.schema.inputs.columns == ("report",)
+
+
+@pytest.mark.parametrize("inputs", [(), ("report",)])
+def test_the_texts_of_a_person_must_stay_together(inputs, tmp_path):
+    data = replace(reports(tmp_path, patient_id=[f"P{n // 3}" for n in range(60)]), inputs=inputs)
+    with pytest.raises(UserError, match="use --data.person patient_id"):
+        refuse_leaks(data.load().notes)
+    fixed = replace(data, person="patient_id").load()
+    refuse_leaks(fixed.notes)
+    assert [size % 3 for size in fixed.sizes().values()] == [0, 0, 0]
+
+
+def test_a_private_refusal_does_not_count_incomplete_rows(tmp_path):
+    table = TABLE[["ward", "ill"]].where(TABLE["a"] > 0)
+    table.assign(b=TABLE["b"]).to_csv(path := str(tmp_path / "t.csv"), index=False)
+    texts = research.LabeledTextConfig(path, "ill", ("ward",), tokenizer=tokenizer(tmp_path))
+    for data in (CSVConfig(path, target="ill"), texts):
+        with pytest.raises(UserError, match="has no value: complete the table"):
+            started(data, algorithm=DPSGD(epsilon=8), steps=2)
 
 
 def test_percentages_up_to_99_are_no_codes(tmp_path):

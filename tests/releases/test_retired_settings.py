@@ -314,6 +314,24 @@ def test_a_table_of_format_12_keeps_its_row_numbers(tmp_path, monkeypatch):
     assert resumed.experiment.data.load().columns == ("ID", "x")
 
 
+def test_a_stored_run_keeps_the_column_that_names_its_rows(tmp_path, monkeypatch):
+    table = tmp_path / "table.csv"
+    rows = (f"s-{n}-a,{np.sin(n)},{np.cos(7 * n)}\n" for n in range(30))
+    table.write_text("sample,x,y\n" + "".join(rows))
+    experiment = research.Experiment(
+        model=research.MLPConfig(widths=()),
+        data=research.CSVConfig(str(table), target="y", batch=4),
+        run=research.RunConfig(steps=1, tensorboard=False),
+    )
+    with monkeypatch.context() as earlier:
+        earlier.setattr("research.data.tables.config.without_row_numbers", lambda rows, _: rows)
+        run = research.train(experiment, directory=str(tmp_path / "run")).path
+    with pytest.raises(UserError, match="only names the rows.*accept changed-examples"):
+        research.resume(run, steps=2)
+    resumed = research.resume(run, steps=2, **ACCEPT)
+    assert len(resumed.experiment.data.load().columns) == 24 + 1  # the training rows, and x
+
+
 def test_the_source_of_another_python_can_be_accepted(tmp_path):
     experiment = research.Experiment(
         model=research.LSTMConfig(width=8, layers=1),

@@ -42,9 +42,10 @@ from research.data.files.finder import (
 )
 from research.data.privacy_units import Units, hashes_of_persons
 from research.data.readers.read import is_columnar, read_table
-from research.data.readers.table import ReadOptions
+from research.data.readers.table import Column, ReadOptions, Table, Texts
 from research.data.schema.encoding import without_zero_fraction
 from research.data.splits import draw_splits, draw_with_originals
+from research.data.tables.related_rows import doubts_about_persons
 from research.errors import UserError
 from research.hosts.group.log import log
 
@@ -170,13 +171,19 @@ def list_images(
     tables = [
         file for file, why in found.others.items() if file.name in METADATA and why == OTHER_KIND
     ]
-    images = _by_metadata(found, tables, known, target, person)
+    rows, columns = _metadata(tables)
+    cells = {file: row for _, file, row in rows}
+    images = _by_metadata(found, tables, rows, columns, known, target, person)
+    reason = "are in no row of the metadata"
     if images is None:
-        images, tables = _by_folders(found, known), []
+        images, reason = _by_folders(found, known), "are in no folder of a class"
+        if person in columns and person != FOLDER:
+            images.persons = {file: cells.get(file, {}).get(person, "") for file in found.files}
+        else:
+            tables = []
     if sentence := similar_names(images.classes):
         images.notes.append(f"the classes have {sentence}")
     used = {file for own in images.splits.values() for file, _ in own}
-    reason = "are in no row of the metadata" if tables else "are in no folder of a class"
     found.leave_out([file for file in found.files if file not in used], reason)
     read = {*used, *tables, *(p for own in {f.parent for f in used} for p in (own, *own.parents))}
     others = {file: why for file, why in found.others.items() if file not in read}
@@ -186,7 +193,24 @@ def list_images(
         **images.account,
     }
     images.notes = list(map(printable, images.notes))
+    if rows and not person and "validation" not in images.splits:
+        images.notes += _doubts_about_shuffle(images.splits["train"], cells, columns)
     return images
+
+
+def _doubts_about_shuffle(
+    train: LabeledFiles, cells: dict[Path, dict[str, str]], names: list[str]
+) -> list[str]:
+    """Returns a sentence if one of the metadata's columns `names` identifies persons."""
+    target = ""  # no column has this name
+    columns = {target: Column(np.array([label for _, label in train], float))}
+    for name in names:
+        texts = np.array([cells.get(file, {}).get(name, "") for file, _ in train], object)
+        known, codes = np.unique(texts, return_inverse=True)
+        columns[name] = Column(Texts(np.array([text or None for text in known], object), codes))
+    table = Table("the metadata", columns, np.arange(len(train)))
+    doubts = doubts_about_persons(table, names, {target: True}, "--data.person", names)
+    return [Leak(printable(doubt)) for doubt in doubts]
 
 
 def _is_image(file: Path) -> bool:
@@ -275,10 +299,15 @@ def _by_folders(found: Found, known: tuple[str, ...]) -> Images:
 
 
 def _by_metadata(
-    found: Found, tables: list[Path], known: tuple[str, ...], target: str, person: str
+    found: Found,
+    tables: list[Path],
+    rows: list[tuple[str, Path, dict[str, str]]],
+    columns: list[str],
+    known: tuple[str, ...],
+    target: str,
+    person: str,
 ) -> Images | None:
     """Returns the images that the metadata list, or None if their folders are the classes."""
-    rows, columns = _metadata(tables)
     others = [name for name in columns if name not in (FILE_NAME, "split", person)]
     if target and target not in others:
         hint = nearest(target, others) if others else "add one, with a column `file_name`"

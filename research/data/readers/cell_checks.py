@@ -24,6 +24,7 @@ from research.data.readers.columns import (
 from research.data.readers.interface import Reading
 from research.data.readers.table import (
     MISSING_VALUES,
+    NAMES_ROWS,
     SEEMS_TO_NUMBER,
     Column,
     Fix,
@@ -237,11 +238,8 @@ def suspicions(name: str, column: Column, lines: np.ndarray, reading: Reading) -
                     f"column `{name}` has categories such as {quoted(min(texts))}: if they are "
                     "quantities, remove their unit"
                 )
-            elif len(texts) == len(lines) >= MIN_ROWS:
-                yield (
-                    f"column `{name}` has another text in each row, so it only names the rows: "
-                    f"leave it out with --data.ignore {quote(name)}"
-                )
+            elif len(texts) == len(lines) >= MIN_ROWS and not _numbers_as_texts(texts):
+                yield f"column `{name}` {NAMES_ROWS}: leave it out with --data.ignore {quote(name)}"
         if name not in reading.stated and (sentence := _numbers_as_texts(texts)):
             yield f"column `{name}` {sentence}"
         return

@@ -128,6 +128,7 @@ CODES = tuple(
 
 ONLY_LATE = "are only in late rows"
 SEEMS_TO_NUMBER = "seems only to number the rows"
+NAMES_ROWS = "has another text in each row, so it only names the rows"
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,5 @@
 """Tables in a user's files: CSV, workbooks and Parquet."""
 
-import contextlib
 import json
 from dataclasses import dataclass, field, fields, replace
 from shlex import quote
@@ -9,12 +8,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from research.base.configuration import to_json
-from research.base.file_status import is_file
 from research.data.class_weights import with_class_weights
 from research.data.dataset import Dataset
 from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import Found, hash_of_bytes
-from research.data.readers.read import find_table, read_chunks, read_with_splits
+from research.data.readers.read import find_table, read_with_splits
 from research.data.readers.table import MISSING_VALUES, Decimal, ReadOptions, Table
 from research.data.schema import Category, Classes, Schema, TableInputs, Values
 from research.data.schema.encoding import target_columns
@@ -38,7 +36,11 @@ from research.data.tables.examples import (
     without_row_numbers,
 )
 from research.data.tables.inference import with_all_options
-from research.data.tables.related_rows import doubts_about_persons, doubts_about_split
+from research.data.tables.related_rows import (
+    doubts_about_persons,
+    doubts_about_split,
+    with_unread_columns,
+)
 from research.data.user_examples import specification_of
 from research.errors import UserError
 
@@ -52,8 +54,6 @@ LATER_OPTIONS = (
 """Options that earlier versions lacked. With their defaults, they are not part of the digest."""
 NOT_IN_DIGEST = ("path", "batch", "schema", "schema_text", "file_splits", "valid_numbers")
 """Options that change no example, or whose effect the digest has in another form."""
-MAX_EXAMINED = 50
-"""Number of the unread columns that are examined for an order of time, and for persons."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,8 @@ class TableFile(TableSettings):
 
         Raises UserError, with the column and line, for missing values and unknown columns.
         """
-        stated, rows = stated_schema(self), self.rows()
+        stated = stated_schema(self)
+        rows = self.rows(is_private=stated.split == "record")
         # In a private run, one row must not decide which columns there are.
         if stated.inputs is None and stated.split != "record":
             rows = without_row_numbers(rows, {*self.inputs, *self.categories, self.time})
@@ -98,7 +99,8 @@ class TableFile(TableSettings):
         table, targets = rows.table, self._completed().targets
         if table.splits is not None and (table.splits == 1).any():  # files give the validation rows
             return []
-        first = self._first_rows(table)
+        options = self._completed().read_options(Schema())
+        first = with_unread_columns(table, self._found().files[0], options)
         unread = [name for name in first.columns if name in table.unread]
         doubts = []
         if table.splits is None:
@@ -113,25 +115,14 @@ class TableFile(TableSettings):
         doubts += doubts_about_persons(table, inputs, has_classes, option, inputs)
         return doubts + doubts_about_persons(first, unread, has_classes, option, inputs)
 
-    def _first_rows(self, table: Table) -> Table:
-        """Returns the first rows of the file as texts, also of the columns that `table` lacks. If
-        there are none, or if they cannot be read, it returns `table`."""
-        options = replace(self._completed().read_options(Schema()), only_texts=True)
-        if table.unread and is_file(first := self._found().files[0]):  # and no pipe
-            with contextlib.suppress(UserError):  # such columns may have anything
-                names = [*list(table.unread)[:MAX_EXAMINED], *table.columns]
-                chunks = read_chunks(first, options, lambda own: [n for n in own if n in names])
-                return next(chunks)
-        return table
-
-    def rows(self) -> Rows:
+    def rows(self, is_private: bool = False) -> Rows:
         """Returns the usable rows of the file, before anything is learned from them."""
         if not self.path:
             raise UserError("--data.path is empty: add the path of your table")
         stated = stated_schema(self)
 
         def attempt(config: TableFile) -> Rows:
-            return usable_rows(config.read(), config._completed(), stated)
+            return usable_rows(config.read(), config._completed(), stated, is_private)
 
         return attempt(self) if stated.inputs else with_all_options(self, attempt)
 
@@ -140,7 +131,7 @@ class TableFile(TableSettings):
         stated = stated_schema(self)
         if self.scaling == "client":
             return stated
-        rows = self.rows()
+        rows = self.rows(is_private=True)
         if stated.inputs is None:
             kept = without_row_numbers(rows, {*self.inputs, *self.categories, self.time})
             for name in sorted(rows.table.columns.keys() - kept.table.columns.keys()):

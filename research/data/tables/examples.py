@@ -37,6 +37,7 @@ from research.data.privacy_units import (
 from research.data.readers.read import OWN_SPLITS
 from research.data.readers.table import (
     MISSING_VALUES,
+    NAMES_ROWS,
     ONLY_LATE,
     SEEMS_TO_NUMBER,
     Column,
@@ -256,7 +257,9 @@ def without_rare_classes(table: Table, classes: Classes, dropped: list[str]) -> 
     return table.without(is_rare, "have a rare class")
 
 
-def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
+def usable_rows(
+    table: Table, config: TableSettings, stated: Schema, is_private: bool = False
+) -> Rows:
     """Returns the rows that `config` keeps. Raises UserError for values that it does not allow."""
     others = {*config.targets, config.client, config.person, config.group, *config.ignore}
     if config.inputs and config.time not in config.inputs:
@@ -273,7 +276,7 @@ def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
         table, dates = open_dates(table, candidates, named, config.date_order)
         columns = tuple(dates.get(n) or open_column(n, table.columns[n]) for n in names)
     inputs = TableInputs(columns, config.missing, config.read_options(stated).missing_values)
-    table, dropped = _without_missing_values(table, config, inputs)
+    table, dropped = _without_missing_values(table, config, inputs, is_private)
     table = without_shared_persons(table, config.person, dropped)
     if stated.inputs is None:
         # `without_row_numbers` leaves these out, unless the user or privacy fixes the columns.
@@ -293,6 +296,7 @@ def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
 
 IN_UTC = "the times have several zones, so the split orders them in UTC"
 NUMBERS_ROWS = "only number the rows"
+WITHOUT_NUMBERS = "is left out, because it only numbers the rows: --data.inputs can name it"
 MIN_NUMBERED = 20
 """Number of rows below which all values of a column may differ by chance."""
 
@@ -319,7 +323,9 @@ def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
         if part.name in named or getattr(part, "date", None):
             return False
         if column.is_text:
-            return _has_text_ids(table, part.name)
+            suspicion = f"column `{part.name}` {NAMES_ROWS}"
+            is_suspected = any(note.startswith(suspicion) for note in table.notes)
+            return is_suspected or _has_text_ids(table, part.name)
         values = np.sort(column.values)
         if len(values) < MIN_NUMBERED or (values % 1 != 0).any() or not np.diff(values).all():
             return False
@@ -332,10 +338,7 @@ def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
         return rows
     # The reader has only suspected these columns.
     notes = [n for n in table.notes if not n.startswith(tuple(f"column `{x}` " for x in names))]
-    notes += [
-        f"column `{name}` is left out, because it only numbers the rows: --data.inputs can name it"
-        for name in names
-    ]
+    notes += [f"column `{name}` {WITHOUT_NUMBERS}" for name in names]
     table = replace(
         table,
         columns={name: column for name, column in table.columns.items() if name not in names},
@@ -458,17 +461,21 @@ def without_shared_persons(table: Table, person: str, dropped: list[str]) -> Tab
 
 
 def _without_missing_values(
-    table: Table, config: TableSettings, inputs: TableInputs
+    table: Table, config: TableSettings, inputs: TableInputs, is_private: bool
 ) -> tuple[Table, list[str]]:
     required = [*config.targets, config.client, config.person, config.group, config.time]
     missing = {name: table.columns[name].missing for name in required if name}
     if config.missing != "fill":
         missing |= {c.name: is_missing(table.columns[c.name], c) for c in inputs.columns}
-    return complete_rows(table, missing, config.missing, required)
+    return complete_rows(table, missing, config.missing, required, is_private)
 
 
 def complete_rows(
-    table: Table, missing: Mapping[str, np.ndarray], policy: str, required: Collection[str]
+    table: Table,
+    missing: Mapping[str, np.ndarray],
+    policy: str,
+    required: Collection[str],
+    is_private: bool = False,
 ) -> tuple[Table, list[str]]:
     """Returns the rows that have no `missing` value, and a sentence about the others.
 
@@ -486,10 +493,12 @@ def complete_rows(
         return table.without(incomplete, "lack a value"), [f"{reason} (--data.missing {policy})"]
     name = min(counts, key=lambda name: missing[name].argmax())
     can_fill = bool(counts.keys() - required)
+    counted = f" ({incomplete.sum()} of {len(table)} rows lack one: {counts_text(counts)})"
+    if is_private:  # a sweep stores the refusal in the run folder
+        counted = ""
     raise NeedsOptions(
-        f"{table.file}, line {table.lines[missing[name]][0]}: column `{name}` has no value "
-        f"({incomplete.sum()} of {len(table)} rows lack one: {counts_text(counts)}): complete the "
-        f"table, or add --data.missing {'drop or fill' if can_fill else 'drop'}",
+        f"{table.file}, line {table.lines[missing[name]][0]}: column `{name}` has no value{counted}"
+        f": complete the table, or add --data.missing {'drop or fill' if can_fill else 'drop'}",
         [Fix("missing", "fill" if can_fill else "drop")],
     )
 

@@ -33,7 +33,7 @@ from research.data.schema.encoding import (
     encode_texts,
 )
 from research.data.schema.private import Noise
-from research.data.schema.stated import stated_schema
+from research.data.schema.stated import stated_schema, with_schema
 from research.data.splits import draw_with_copies, split_by_files, split_by_unit
 from research.data.tables.examples import (
     check_columns,
@@ -52,7 +52,12 @@ from research.data.tables.examples import (
     without_shared_persons,
 )
 from research.data.tables.inference import Problem, infer_targets, open_targets, with_all_options
-from research.data.tables.related_rows import doubts_about_persons, doubts_about_split
+from research.data.tables.related_rows import (
+    doubts_about_persons,
+    doubts_about_split,
+    is_identifier,
+    with_unread_columns,
+)
 from research.data.texts.text import pretrained_tokenizer
 from research.data.user_examples import ArrayExamples, specification_of
 from research.errors import UserError
@@ -171,7 +176,7 @@ class LabeledTextConfig:
         schema = Schema(split="record")
         if self.classes:
             return schema
-        table = with_all_options(self, LabeledTextConfig._rows)[0]
+        table = with_all_options(with_schema(self, schema), LabeledTextConfig._rows)[0]
         splits = self._split(table, None, None, schema, [])
         rows = sampled_rows(table, splits, self.person, self.client, noise)
         column = table.columns[self.target]
@@ -214,7 +219,8 @@ class LabeledTextConfig:
         required = [self.target, self.client, self.person, self.group, self.time]
         names = [*required, *(texts if self.missing != "fill" else ())]
         missing = {name: table.columns[name].missing for name in names if name}
-        table, dropped = complete_rows(table, missing, self.missing, names)
+        is_private = stated_schema(self).split == "record"
+        table, dropped = complete_rows(table, missing, self.missing, names, is_private)
         table = without_shared_persons(table, self.person, dropped)
         keys_of_split(table, self.time, self.group, self.person, self.date_order)  # for its errors
         return table, texts, dropped
@@ -253,6 +259,8 @@ class LabeledTextConfig:
         texts = self.inputs or tuple(
             n for n in others if len(others) == 1 or _has_words(table.columns[n])
         )
+        if not self.inputs:
+            texts = tuple(name for name in texts if not is_identifier(table, name)) or texts
         if not self.inputs and len(texts) != 1:
             longest = sorted(texts, key=lambda n: -len("".join(table.columns[n].texts.different())))
             raise NeedsOptions(
@@ -268,9 +276,11 @@ class LabeledTextConfig:
                 f"the model reads the column `{texts[0]}`, and not {', '.join(unread):.200}"
             )
         if table.splits is None and not any(owners[1:]):
-            notes += doubts_about_split({name: table.columns[name] for name in unread})
+            first = with_unread_columns(table, self._found().files[0], self._read_options())
+            examined = [name for name in first.columns if name in unread or name in table.unread]
+            notes += doubts_about_split({name: first.columns[name] for name in examined})
             has_classes = {self.target: self.problem == "classification"}
-            notes += doubts_about_persons(table, unread, has_classes, "--data.person")
+            notes += doubts_about_persons(first, examined, has_classes, "--data.person")
         columns = {name: column for name, column in table.columns.items() if name not in unread}
         unread |= table.unread
         return replace(table, columns=columns, notes=tuple(notes), unread=unread), texts

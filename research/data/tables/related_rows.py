@@ -6,15 +6,20 @@ Rows are related if a column names their splits, orders them in time, or identif
 import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 from shlex import quote
 
 import numpy as np
 
+from research.base.file_status import is_file
 from research.data.files.finder import Leak
-from research.data.readers.table import Column, Table
+from research.data.readers.read import read_chunks
+from research.data.readers.table import Column, ReadOptions, Table
 from research.data.schema.dates import has_dates
 from research.data.tables.examples import IDENTIFIER, contents_of, named_splits
 from research.data.tables.inference import MAX_CLASSES, is_in_order_of_time
+from research.errors import UserError
 
 _PERSON = re.compile(
     r"(?i)(.*[ _.-])?(patient|pat|subject|subj|person|participant|user|customer|student|speaker"
@@ -28,6 +33,19 @@ rightly tells much about its sales, so only a target that belongs to it is a fau
 SHARE_OF_TRAITS = 0.99
 """Share of a trait's variance that its persons explain. An age may rise between two visits."""
 EXAMINED_ROWS = 2**16
+MAX_EXAMINED = 50
+"""Number of the unread columns that are examined for an order of time, and for persons."""
+
+
+def with_unread_columns(table: Table, file: Path, options: ReadOptions) -> Table:
+    """Returns the first rows of the `file` as texts, also of the columns that `table` lacks. If
+    there are none, or if they cannot be read, it returns `table`."""
+    options = replace(options, only_texts=True)
+    if table.unread and is_file(file):  # and no pipe
+        with suppress(UserError):  # such columns may have anything
+            names = [*list(table.unread)[:MAX_EXAMINED], *table.columns]
+            return next(read_chunks(file, options, lambda own: [n for n in own if n in names]))
+    return table
 
 
 def doubts_about_split(columns: Mapping[str, Column], targets: Iterable[Column] = ()) -> list[str]:
@@ -67,10 +85,9 @@ def doubts_about_persons(
     first = table.select(np.arange(min(len(table), EXAMINED_ROWS)))
     limits = {}
     for name in names:
-        is_identifier = IDENTIFIER.fullmatch(name) or _has_serial_numbers(table.columns[name])
         if _PERSON.fullmatch(name):
             limits[name] = SHARE_OF_PERSONS
-        elif is_identifier or _has_persons(first, name, targets, inputs):
+        elif is_identifier(table, name) or _has_persons(first, name, targets, inputs):
             limits[name] = SHARE_OF_OTHERS
     if not limits:
         return []
@@ -132,8 +149,11 @@ def _keys(column: Column) -> np.ndarray:
     return column.texts.codes if column.is_text else column.values
 
 
-def _has_serial_numbers(column: Column) -> bool:
-    """Returns whether all texts are the same letters before a number, as P001 and P002 are."""
+def is_identifier(table: Table, name: str) -> bool:
+    """Returns whether a column has a name such as `report_id`, or texts such as P001 and P002."""
+    if IDENTIFIER.fullmatch(name):
+        return True
+    column = table.columns[name]
     texts = column.texts.different() if column.is_text else ()
     prefixes = {text.rstrip("0123456789") for text in texts}
     return len(prefixes) == 1 and prefixes.pop().strip(" _-").isalpha()
@@ -152,6 +172,8 @@ def _explained(column: Column, target: Column, has_classes: bool) -> float:
     persons = persons[is_repeated]
     if has_classes or target.is_text:  # the sums of squares of one-hot vectors
         labels = target.texts.codes[is_repeated]
+        if num_persons <= len(np.unique(labels)):  # as for a `breed_id` beside the breed
+            return 0.0
         cells, counts = np.unique(labels.astype(int) * len(sizes) + persons, return_counts=True)
         within = num_rows - (counts**2 / sizes[cells % len(sizes)]).sum()
         total = num_rows - (np.bincount(labels) ** 2).sum() / num_rows

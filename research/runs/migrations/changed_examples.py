@@ -19,6 +19,7 @@ from research.data.dataset import OF_SITES
 from research.data.schema import Schema
 from research.data.source import size_of
 from research.data.splits import KEEPS_COPIES
+from research.data.tables.examples import WITHOUT_NUMBERS
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.data.texts.conversation_files import find_conversations, read_records
 from research.data.texts.text import CLEAN_STDLIB
@@ -116,6 +117,8 @@ def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[
         return ["copies of an image stay in one split"]
     if isinstance(config, LabeledTextConfig) and has_same_files and KEEPS_COPIES in data.notes:
         return ["copies of a text stay in one split"]
+    if has_same_files and any(WITHOUT_NUMBERS in note for note in data.notes):
+        return ["a column that only names the rows is left out"]
     return []
 
 

@@ -493,7 +493,7 @@ def _predict(target: Path, options: argparse.Namespace) -> None:
         elif options.to is None:
             write_csv(parts, sys.stdout, options.keep)
         else:
-            count = _write_file(options.to, parts, options.keep)
+            count = _write_file(options.to, parts, options.keep) - records.num_unusable
             log(f"wrote {count:,} predictions of step {model.step} to {options.to}")
     for note in records.notes:
         inform(note)

@@ -7,6 +7,7 @@ import pytest
 from PIL import Image
 
 from research.data import ImageFolderConfig
+from research.data.files.finder import refuse_leaks
 from research.errors import UserError
 
 
@@ -58,3 +59,31 @@ def test_persons_in_several_given_splits_are_counted(tmp_path):
 def test_an_image_without_a_person_is_refused(rule, problem, tmp_path):
     with pytest.raises(UserError, match=problem):
         replace(photos(tmp_path, "{label}/{person}_{number}.png"), person=rule).load()
+
+
+def described(folder, column, labels, has_labels=True):
+    """Writes 3 images of each patient, who has one of the `labels`, and their metadata."""
+    rows = [f"file_name,{column}" + (",label" if has_labels else "")]
+    for number in range(3 * len(labels)):
+        label = labels[number // 3]
+        (folder / label).mkdir(exist_ok=True)
+        Image.new("L", (2, 2), number).save(folder / f"{label}/{number}.png")
+        rows.append(f"{label}/{number}.png,IP_{number // 3}" + (f",{label}" if has_labels else ""))
+    (folder / "metadata.csv").write_text("\n".join(rows))
+    return ImageFolderConfig(str(folder), size=2, color="gray")
+
+
+@pytest.mark.parametrize("has_labels", [True, False])
+def test_the_persons_in_metadata_must_stay_together(has_labels, tmp_path):
+    config = described(tmp_path, "patient_id", "ab" * 15, has_labels)
+    with pytest.raises(UserError, match="use --data.person patient_id"):
+        refuse_leaks(config.load().notes)
+    data = replace(config, person="patient_id", validation=0.3).load()
+    refuse_leaks(data.notes)
+    train, validation = (split.inputs[:, 0, 0, 0] // 3 for split in (data.train, data.validation))
+    assert len(validation) and not set(train) & set(validation)
+    assert data.account["files"].used == 91
+
+
+def test_the_number_of_a_class_is_no_person(tmp_path):
+    refuse_leaks(described(tmp_path, "breed_id", "abcdefghijkl").load().notes)

@@ -137,6 +137,13 @@ def test_the_command_writes_csv_in_chunks(run, loaded, new, capsys, monkeypatch)
     np.testing.assert_allclose(written.probability_honest, expected, rtol=1e-4)  # 6 digits
 
 
+def test_an_empty_row_does_not_count_as_a_prediction(run, tmp_path, capsys):
+    (new := tmp_path / "new.csv").write_text("amount,shop\n5300,store\n4900,kiosk\n")
+    options = ["--missing", "drop", "--to", str(tmp_path / "predictions.csv")]
+    assert main(["predict", str(run), str(new), *options]) == 0
+    assert "wrote 1 prediction" in "".join(capsys.readouterr())
+
+
 def test_a_carriage_return_begins_no_row_with_a_formula():
     file = io.StringIO()
     write_csv([Predictions(id=np.array(["a\r=1+1"], object), prediction=np.array([1.5]))], file)
