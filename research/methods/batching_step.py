@@ -109,8 +109,8 @@ class BatchingStep(AlgorithmStep):
         if unknown := self._without_waiver(public_weights):
             names = [*dict.fromkeys(map(_name_in_waiver, unknown))]
             fixes[f"ε may not hold, because {unknown_reason(unknown)}"] = (
-                f"if they did, add {names[:MOST_NAMES]} to the `public_weights` of `batches`, or "
-                "declare all arrays with public_weights=True"
+                f"if no private data went in, add {names[:MOST_NAMES]} to the `public_weights` of "
+                "`batches`, or declare all arrays with public_weights=True"
             )
         with accepting([accept] if isinstance(accept, str) else accept):
             for cause, fix in fixes.items():

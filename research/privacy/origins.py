@@ -121,19 +121,22 @@ def violations_of(origins: Iterable[Origin], private: PrivateData = NO_DATA) -> 
     return list(dict.fromkeys(reasons))
 
 
-IF_SO = "(if they did, declare that with"
+DECLARE = ", declare that with"
+"""Part of a reason that stored verdicts have too."""
 
 
 def unknown_reason(names: Sequence[str], declaration: str = "") -> str:
     """Returns the sentence about things of unknown origin, which one `declaration` would settle."""
     things = listed(list(dict.fromkeys(names)), MOST_NAMES)
     reason = f"{accounting.NO_PROOF} that the private data stayed out of {things}"
-    return f"{reason} {IF_SO} {declaration} True)" if declaration else reason
+    if not declaration:
+        return reason
+    return f"{reason} (if no private data went in{DECLARE} {declaration} True)"
 
 
 def awaits_declaration(reason: str) -> bool:
     """Returns whether a reason in a verdict ends with a declaration, also after the training."""
-    return IF_SO in reason or reason in accounting.OF_OWN_CODE
+    return DECLARE in reason or reason in accounting.OF_OWN_CODE
 
 
 def declarations_in(origins: Iterable[Origin]) -> set[str]:

@@ -49,6 +49,7 @@ class _Places(NamedTuple):
 
     number: int
     lines: str
+    """Such as ` at model.py:30`, or empty if no line of the user's code has the pattern."""
 
 
 def findings(single: RunStep) -> dict[str, str]:
@@ -157,10 +158,10 @@ def _missed_rewrites(single: RunStep) -> Iterator[str]:
     dtype = single.built.compute.dtype
     for text, (count, lines) in _noted(single, is_replaced=False).items():
         if text != STAYS_WIDE:
-            yield f"{text} (at {lines})"
+            yield f"{text} ({lines.strip()})" if lines else text
             continue
         yield (
-            f"--compute.dtype {dtype} leaves {count} matmuls in float32, at "
+            f"--compute.dtype {dtype} leaves {count} matmuls in float32"
             f"{lines}: if you do not need their bits, state no dtype or precision there, or "
             "convert both operands to bfloat16"
         )
@@ -209,15 +210,16 @@ def _noted(single: RunStep, is_replaced: bool = True) -> dict[str, _Places]:
     for note in single.notes:
         has_own_warning = not note.is_replaced and warnings_of([note])
         if note.is_replaced == is_replaced and not has_own_warning:
-            places[note.text].append(note.place or "a library")
-    return {
-        text: _Places(len(lines), listed([*dict.fromkeys(lines)], LISTED, "lines"))
-        for text, lines in places.items()
-    }
+            places[note.text].append(note.place or "")
+    noted = {}
+    for text, lines in places.items():
+        known = listed([*dict.fromkeys(filter(None, lines))], LISTED, "lines")
+        noted[text] = _Places(len(lines), f" at {known}" if known else "")
+    return noted
 
 
 def _rewritten(single: RunStep) -> str:
-    return "; ".join(f"{text} at {places.lines}" for text, places in _noted(single).items())
+    return "; ".join(text + places.lines for text, places in _noted(single).items())
 
 
 def _blocks(single: RunStep) -> str:

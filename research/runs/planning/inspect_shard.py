@@ -261,7 +261,8 @@ def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
     if (budget := sharded._settings.memory_gb) is not None:
         lines["budget"] = f"{budget:g} GB, with remat={sharded._last.remat!r}"
     lines |= {name: estimate.line for name, estimate in sharded._estimates().items()}
-    lines["rewritten"] = "; ".join(f"{note.text} at {note.place}" for note in sharded.notes)
+    notes = (f"{note.text} at {note.place}" if note.place else note.text for note in sharded.notes)
+    lines["rewritten"] = "; ".join(notes)
     return {name: line for name, line in lines.items() if line}
 
 
