@@ -18,12 +18,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from research.algorithms.private.engine.clipping import Clipping
 from research.algorithms.programs import INIT
 from research.algorithms.training import Training
 from research.base import Tree
 from research.losses.function import random_like
-from research.methods.engine import State
+from research.methods.engine import Clipping, State
 from research.methods.state import Batch
 from research.models.specification import Specification
 from research.parallel.spmd.compilation import compile_on_all_processes

@@ -5,8 +5,9 @@ Each family has one engine, which is a set of pure functions around a `LocalUpda
 A family writes `initial`, `advance` and `_placed`. The other methods answer the questions of a run.
 """
 
+from collections.abc import Callable
 from functools import cached_property
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 
 import jax
 import numpy as np
@@ -18,9 +19,23 @@ from research.communication.message import Expected
 from research.methods.local_update import LocalUpdate
 from research.methods.state import NO_HOOKS, Batch, StepMetrics
 from research.parallel.spmd.fsdp import shardings_of
-from research.parallel.spmd.layout import into_microbatches
+from research.parallel.spmd.layout import BatchLayout, into_microbatches
+from research.privacy.exact_noise import Grid
 
 State = Any
+
+
+class Clipping(NamedTuple):
+    """The way in which an algorithm clips a microbatch on its mesh."""
+
+    summed: Callable[[tuple[Tree, Tree], Batch, jax.Array], Tree]
+    """`summed((parameters, buffers), rows, bounds)`: the clipped sum over all devices."""
+    layout: BatchLayout
+    """The rows of a microbatch, on all devices."""
+    groups: int = 1
+    """Number of `bounds`."""
+    grid: Grid | None = None
+    """The grid of the sum, if that has integers."""
 
 
 class Engine[Single: LocalUpdate]:

@@ -25,12 +25,12 @@ from research.methods.state import Batch
 from research.models.model import inputs_of
 from research.models.wrapping.any_module import forward, predicted
 from research.parallel.spmd.layout import LAYOUT
-from research.recipe.evaluation.ensembles import Predictions
-from research.recipe.evaluation.one_model import Evaluator, evaluated_totals
+from research.recipe.evaluation.ensembles import MembersEvaluator, Predictions
+from research.recipe.evaluation.one_model import evaluated_totals
 from research.recipe.objectives import arranged, evaluation_keys
 
 
-class EnsembleEvaluator(Evaluator):
+class EnsembleEvaluator(MembersEvaluator):
     """Evaluates the combination of all members that are not frozen."""
 
     engine: EnsembleEngine
@@ -48,7 +48,6 @@ class EnsembleEvaluator(Evaluator):
         return [self.single.module(*model) for model in models]
 
     def combine(self, outputs: jax.Array) -> jax.Array:
-        """Returns the outputs of `model` from those of its `modules`, [members, ...]."""
         return self.engine.combination.combine(
             jax.nn.log_softmax(outputs) if self.engine.classifies else outputs
         )
@@ -107,7 +106,6 @@ class EnsembleEvaluator(Evaluator):
         return on_devices(on_device, (batch, shared), members, out_specs=P())
 
     def predict(self, state: State, batch: Batch) -> Predictions:
-        """Returns the predictions of all members."""
         shared, members = self.engine.split(state)
 
         def on_device(batch: Batch, shared: Tree, members: Member) -> jax.Array:

@@ -26,6 +26,8 @@ import numpy as np
 
 from research.base import Tree
 from research.errors import RunError
+from research.methods.engine import State
+from research.methods.state import Batch
 from research.recipe.evaluation.combination import (
     CombinationName,
     Combiner,
@@ -34,6 +36,7 @@ from research.recipe.evaluation.combination import (
     stacked,
     weighted,
 )
+from research.recipe.evaluation.one_model import Evaluator
 
 
 class Predictions(NamedTuple):
@@ -44,6 +47,18 @@ class Predictions(NamedTuple):
 
     log_probabilities: jax.Array  # float32 [members, batch, ..., classes], nan for frozen members
     targets: jax.Array  # [batch, ...]
+
+
+class MembersEvaluator(Evaluator):
+    """The evaluator of any engine that `is_ensemble`."""
+
+    def predict(self, state: State, batch: Batch) -> Predictions:
+        """Returns the predictions of all members."""
+        raise NotImplementedError
+
+    def combine(self, outputs: jax.Array) -> jax.Array:
+        """Returns the outputs of `model` from those of its `modules`, [members, ...]."""
+        raise NotImplementedError
 
 
 BINS = 15

@@ -7,12 +7,11 @@ again: the groups of DP-FTRL, since an example could return too early, and the n
 
 import io
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import jax
 import numpy as np
 
-from research.algorithms.ensembles.predictions import EnsembleEvaluator
 from research.base.configuration import Json
 from research.base.file_status import exists
 from research.data import CyclicBatches, load_data
@@ -22,6 +21,8 @@ from research.data.sampling.random_streams import RandomStreams
 from research.errors import UserError
 from research.privacy import Budget, Event
 from research.privacy.votes import count_votes
+from research.recipe.evaluation.ensembles import MembersEvaluator
+from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.distillation import load_teacher, predict_all
 from research.runs.preparation.setup import RunSetup
@@ -75,7 +76,7 @@ def _noisy_labels(experiment: Any, deviation: float, seed: int) -> np.ndarray:
     """Returns the labels that the teachers gave in version 0.1, int32 [examples]."""
     data = load_data(experiment.data)
     teacher: Any = load_teacher(Path(experiment.distillation.teacher), data)
-    predict = EnsembleEvaluator(teacher.engine).predict
+    predict = cast(MembersEvaluator, evaluator_of(teacher.engine)).predict
     votes = predict_all(
         teacher,
         data.validation,

@@ -9,12 +9,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import jax
 import numpy as np
 
-from research.algorithms.ensembles.predictions import EnsembleEvaluator
 from research.base.configuration import to_json
 from research.data import Dataset, DistillationData, Source, evaluation_batches
 from research.data.distillation import PATE, Distillation
@@ -28,6 +27,7 @@ from research.parallel.spmd.layout import BatchLayout
 from research.privacy import pld_epsilon
 from research.privacy.accounting import NEIGHBORS
 from research.privacy.votes import count_votes, events_of_labels, noisy_labels
+from research.recipe.evaluation.ensembles import MembersEvaluator
 from research.recipe.evaluation.one_model import evaluator_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.privacy_guarantee import report_votes
@@ -95,7 +95,7 @@ def voted_labels(run: Path, dataset: Dataset, distillation: PATE, key: bytes) ->
             "--algorithm.member-data disjoint"
         )
     public, noise = dataset.validation, distillation.noise
-    predict = EnsembleEvaluator(teacher.engine).predict
+    predict = cast(MembersEvaluator, evaluator_of(teacher.engine)).predict
 
     votes = predict_all(
         teacher, public, lambda state, batch: count_votes(predict(state, batch).log_probabilities)

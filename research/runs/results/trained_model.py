@@ -15,7 +15,6 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.algorithms import Engine
-from research.algorithms.ensembles.predictions import EnsembleEvaluator
 from research.algorithms.own_loss import TreeModule, Trees
 from research.algorithms.programs import Programs
 from research.base import Tree
@@ -36,6 +35,7 @@ from research.models.model import inputs_of
 from research.models.wrapping.modes import in_mode
 from research.parallel.layer_stacks.rows import Layers
 from research.parallel.spmd.layout import num_parts
+from research.recipe.evaluation.ensembles import MembersEvaluator
 from research.recipe.evaluation.one_model import evaluator_of
 from research.runs.loop.probe import Arrays, Probe
 from research.runs.preparation.restore import LoadedRun, stored_modules
@@ -321,8 +321,8 @@ class TrainedModel:
         return self._engine.is_ensemble
 
     @property
-    def _ensemble(self) -> EnsembleEvaluator:
-        return cast(EnsembleEvaluator, self._evaluator)
+    def _ensemble(self) -> MembersEvaluator:
+        return cast(MembersEvaluator, self._evaluator)
 
     def members(self, inputs: Tree) -> np.ndarray:
         """Returns the outputs of an ensemble's members, `[examples, members, ...]`:

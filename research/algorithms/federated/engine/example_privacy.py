@@ -28,7 +28,6 @@ from research.algorithms.federated.engine.run_round import RoundOfRun, split_cli
 from research.algorithms.private.engine.base import budget_of_units, check_separable, releases_of
 from research.algorithms.private.engine.clipping import (
     ClippedSum,
-    Clipping,
     gradient_of_objective,
     per_example,
 )
@@ -41,6 +40,7 @@ from research.communication.collective import DEVICE
 from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
 from research.errors import UserError
+from research.methods.engine import Clipping
 from research.methods.method import PrivacyNeeds
 from research.methods.stack import zeros_of
 from research.methods.state import Batch, StepMetrics, Sums

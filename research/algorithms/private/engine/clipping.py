@@ -36,7 +36,6 @@ from research.models.wrapping.own_collectives import without_manual_axes
 from research.parallel.gradients.accumulation import scattered_once
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.spmd.layout import (
-    BatchLayout,
     constrain_only,
     devices_of_batch,
     into_microbatches,
@@ -81,19 +80,6 @@ class ClipMicrobatch(Protocol):
     def __call__(
         self, model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array, earlier: Tree = None
     ) -> ClippedSum: ...
-
-
-class Clipping(NamedTuple):
-    """The way in which an algorithm clips a microbatch on its mesh."""
-
-    summed: Callable[[tuple[Tree, Tree], Batch, jax.Array], Tree]
-    """`summed((parameters, buffers), rows, bounds)`: the clipped sum over all devices."""
-    layout: BatchLayout
-    """The rows of a microbatch, on all devices."""
-    groups: int = 1
-    """Number of `bounds`."""
-    grid: Grid | None = None
-    """The grid of the sum, if that has integers."""
 
 
 def weights_of_examples(rows: Batch) -> jax.Array:

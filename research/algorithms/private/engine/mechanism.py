@@ -25,14 +25,13 @@ import numpy as np
 
 from research.algorithms.private.engine.clipping import (
     ClippedSum,
-    Clipping,
     GradientOfRow,
     NormMethod,
     per_example,
     sum_over_microbatches,
 )
 from research.base import Tree
-from research.methods.engine import Engine
+from research.methods.engine import Clipping, Engine
 from research.methods.local_update import SHARED, LocalUpdate
 from research.methods.stack import with_leading_axis
 from research.methods.state import OF_THE_UPDATE, Batch, StepMetrics, Sums, TrainState
