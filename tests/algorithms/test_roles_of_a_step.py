@@ -495,12 +495,12 @@ def with_earlier_weights(s, x):
 def with_corrected_momentum(s, x):
     t = s["t"] + 1
     momentum = 0.9 * s["other"] + 0.1 * research.grad(loss)(s["w"], x)
-    return {"w": s["w"] - momentum / (1 - 0.9**t), "other": momentum, "t": t}
+    return s | {"w": s["w"] - momentum / (1 - s["decay"] ** t), "other": momentum, "t": t}
 
 
 def as_client(function):
     def create():
-        return {"w": W, "other": 0 * W, "t": jnp.int32(0)}
+        return {"w": W, "other": 0 * W, "t": jnp.int32(0), "decay": jnp.float32(0.9)}
 
     return started(function, create, algorithm=FedAvg(clients_per_round=1))
 

@@ -11,6 +11,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.errors import UserError
 from research.hosts.system.jax_internals import scopes_of
+from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.local_steps.dataflow import Sources, numbers_in
 from research.parallel.local_steps.local_step import LocalStep
@@ -80,15 +81,13 @@ def schedules_of(local: LocalStep) -> set[int]:
     """Returns the numbers that change by themselves, and that an update reads in any other way than
     as the `t` in a correction of a bias, `1 - β**t`."""
     roles = local.roles
-    shift = roles.flow.gradient.bit_length()  # the higher bits are those that came as an exponent
+    shift = roles.flow.gradient.bit_length()  # the higher bits are those that came through a power
     direct = (1 << shift) - 1
 
     def rule(equation: JaxprEqn, result: Var, operands: Sources) -> Sources:
-        first = equation.invars[0] if equation.invars else None
-        is_literal = isinstance(first, Literal)
-        if equation.primitive.name == "pow" and is_literal:
+        if equation.primitive.name == "pow":
             return (operands & direct) << shift
-        if equation.primitive.name == "sub" and isinstance(first, Literal) and first.val == 1:
+        if equation.primitive.name == "sub" and _is_one(equation.invars[0]):
             return operands & direct
         return operands
 
@@ -98,3 +97,7 @@ def schedules_of(local: LocalStep) -> set[int]:
         read |= {number % shift for number in numbers_in(sources[roles.successors[weight]])}
     counters = (n for n in roles.changed if not local.reads_data(roles.successors[n]))
     return {number for number in counters if number in read and not roles.arrays[number].shape}
+
+
+def _is_one(atom: Atom) -> bool:
+    return isinstance(atom, Literal) and not shape(atom) and atom.val == 1
