@@ -3,7 +3,9 @@
 local_step.py     the function that an algorithm calls for a replica, a client or an example
 roles.py          which arrays are the state, the keys and the batch
 weights.py        which arrays are trained, and which others are copies of them
+doubtful_roles.py the arrays that an algorithm would give a wrong role
 results.py        how the results of the replicas combine into those of the whole batch
+round_results.py  how the results of the local steps of a round combine
 direction.py      whether an update descends its gradient as it is
 masks.py          the program of a whole batch, masked to fewer examples or tokens
 sizes.py          the numbers of that program that follow the shape of its batch

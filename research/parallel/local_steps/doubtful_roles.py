@@ -53,7 +53,7 @@ def check_other_gradients(local: LocalStep) -> None:
 
     sources = roles.flow.walk(rule)
     for number in _adding_to_themselves(local):
-        if sources[roles.successors[number]] >> shift + number & 1:
+        if (sources[roles.successors[number]] >> (shift + number)) & 1:
             raise UserError(
                 f"{roles.arrays[number].name} is trained by JAX's own gradient, so the algorithm "
                 "would never exchange it: use `research.grad` or `research.value_and_grad` for it"
