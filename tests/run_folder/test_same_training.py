@@ -495,8 +495,10 @@ def test_a_finished_private_run_has_the_budget_that_its_script_states(tmp_path):
         start(1.0)
     assert start(8.0) > 1
     start(8.0)
-    with pytest.raises(UserError, match=r"epsilon=1.0 \(was 8.0\)"):
+    with pytest.raises(UserError, match=r"already spent ε = 1.39, more than the budget of 1:"):
         start(1.0)
+    with pytest.raises(UserError, match=r"epsilon=2.0 \(was 8.0\)"):
+        start(2.0)
 
 
 def test_the_settings_of_an_algorithm_may_follow_the_length_and_the_devices():
