@@ -1,4 +1,4 @@
-"""What all methods share. A method turns the step of one model into the step of an algorithm.
+"""Holds the shared parts of methods, which turn one model's step into that of an algorithm.
 
     local_update.py     the interface through which a method calls the model
     engine.py           the base of the pure functions that a family builds around it

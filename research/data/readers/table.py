@@ -161,7 +161,7 @@ class ReadOptions:
     """Whether texts keep the white space at their ends and their no-break spaces, as documents
     must. Otherwise `a ` and `a` are the same category."""
     valid_numbers: tuple[float, ...] = ()
-    """Those of the `CODES` that are true values."""
+    """These numbers are true values, although they are among the `CODES`."""
 
     def is_code(self, values: np.ndarray) -> np.ndarray:
         """Returns whether each number may mark a missing value, also as a stored float32."""

@@ -25,13 +25,13 @@ OF_THE_SPEED = {"schedule", "width", "microbatch", "norm_method", "client_storag
 """The settings of an algorithm that change only the time, the memory and the rounding."""
 
 OF_THE_DEVICES = {"replicas", "members", "workers", "clients_per_round", "groups"}
-"""Those that a script may compute from its number of devices."""
+"""A script may compute these settings from its number of devices."""
 
 OF_A_DURATION = {*OF_THE_LENGTH, "first", "begin", "boundaries"}
 """Words in those that it may compute from its length, as in `first_local_step` and in Optax."""
 
 OF_THE_BUDGET = {"epsilon", "noise_multiplier"}
-"""Those that a private run raises to go on. Its ledger has what the earlier steps have spent."""
+"""A private run may raise these settings to go on. Its ledger has what earlier steps spent."""
 
 DEPTH = 12
 """Number of references that are followed from an algorithm. A closure may contain itself."""
